@@ -110,7 +110,8 @@ extension Shard {
             else { return nil }
             guard isThere else { continue }
             guard let one = unsafe estimate(text, into: &out) else { return nil }
-            all.merge(one)
+            // The target of PFMERGE comes first, and its head stays.
+            if place == 1 { all = one } else { all.merge(one) }
         }
         return all
     }

@@ -18,12 +18,15 @@ public struct HyperLogLog {
     private static let sparseValueMax: UInt8 = 32
     /// Bits of a hash that follow the register's number.
     private static let runMax = 50
+    private static let staleBit: UInt64 = 1 << 63
 
     /// Why bytes are no estimate.
     public enum Damage: Error { case otherValue, corrupted }
 
     public private(set) var registers: [UInt8]
     public private(set) var isDense = false
+    /// What the head said, which stays there after it has ceased to hold.
+    private var lastEstimate: UInt64 = 0
 
     public init() { registers = Array(repeating: 0, count: Self.registersCount) }
 
@@ -41,6 +44,7 @@ public struct HyperLogLog {
         guard unsafe Self.isOne(bytes) else { throw .otherValue }
         self.init()
         isDense = unsafe bytes[4] == 0
+        lastEstimate = unsafe Self.head(of: bytes) & ~Self.staleBit
         if isDense {
             for number in 0..<Self.registersCount {
                 let bit = number * 6
@@ -88,9 +92,12 @@ public struct HyperLogLog {
     /// The estimate that is kept in the head, if it still holds.
     public static func keptEstimate(_ bytes: UnsafeRawBufferPointer) -> UInt64? {
         guard bytes.count >= headBytes else { return nil }
-        let kept = unsafe UInt64(
-            littleEndian: bytes.loadUnaligned(fromByteOffset: 8, as: UInt64.self))
-        return kept >> 63 == 0 ? kept : nil
+        let kept = unsafe head(of: bytes)
+        return kept & staleBit == 0 ? kept : nil
+    }
+
+    private static func head(of bytes: UnsafeRawBufferPointer) -> UInt64 {
+        unsafe UInt64(littleEndian: bytes.loadUnaligned(fromByteOffset: 8, as: UInt64.self))
     }
 
     // MARK: Adding
@@ -202,7 +209,7 @@ public struct HyperLogLog {
 
     private func head(_ form: UInt8, _ estimate: UInt64?) -> [UInt8] {
         var bytes: [UInt8] = [0x48, 0x59, 0x4C, 0x4C, form, 0, 0, 0]
-        let kept = estimate ?? 1 << 63
+        let kept = estimate ?? (lastEstimate | Self.staleBit)
         for byte in 0..<8 { bytes.append(UInt8(truncatingIfNeeded: kept >> UInt64(8 * byte))) }
         return bytes
     }
