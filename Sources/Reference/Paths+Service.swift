@@ -134,7 +134,7 @@ extension Paths {
                 sample: Sample(
                     "/apikeys", body: #"{"name":"my program"}"#,
                     answer:
-                        #"{"id":"5hk2…","key":"ntl_…","is_active":true,"name":"my program","key_prefix":"ntl_Zm9vYmFy","scopes":["read","write"],"expires_at":null,"created_at":1797508689136,"last_used_at":null}"#
+                        #"{"id":"5hk2…","key":"ntl_…","is_active":true,"name":"my program","key_prefix":"ntl_Zm9v…","scopes":["read","write"],"expires_at":null,"created_at":1797508689136,"last_used_at":null}"#
                 )),
             Operation(
                 method: "GET", name: "listAPIKeys", title: "List your API keys",
@@ -146,7 +146,11 @@ extension Paths {
                             #"{"type":"object","required":["api_keys","count"],"properties":{"api_keys":{"type":"array"},"count":{"type":"integer"}}}"#
                     ), .badRequest, .noKey, .person,
                 ],
-                sample: Sample("/apikeys", answer: #"{"api_keys":[],"count":0}"#)),
+                sample: Sample(
+                    "/apikeys",
+                    answer:
+                        #"{"api_keys":[{"id":"5hk2…","name":"my program","key_prefix":"ntl_Zm9v…","scopes":["read","write"],"is_active":true,"expires_at":null,"created_at":1797508689136,"last_used_at":null}],"count":1}"#
+                )),
         ])
 
     static let apiKey = PathDescription(
@@ -255,9 +259,10 @@ extension Paths {
                         """,
                     python: """
                         import urllib.request
-                        urllib.request.urlopen(urllib.request.Request(
+                        request = urllib.request.Request(
                             "http://127.0.0.1:6660/v1/kv/greeting", b"Hello", method="PUT",
-                            headers={"Authorization": "Bearer " + token, "Content-Type": "text/plain"})).read()
+                            headers={"Authorization": "Bearer " + token, "Content-Type": "text/plain"})
+                        print(urllib.request.urlopen(request).read().decode())
                         """)),
             Operation(
                 method: "GET", name: "getBytes", title: "Read bytes", text: "", access: .signedIn,
@@ -275,9 +280,10 @@ extension Paths {
                         """,
                     python: """
                         import urllib.request
-                        urllib.request.urlopen(urllib.request.Request(
+                        request = urllib.request.Request(
                             "http://127.0.0.1:6660/v1/kv/greeting",
-                            headers={"Authorization": "Bearer " + token})).read()
+                            headers={"Authorization": "Bearer " + token})
+                        print(urllib.request.urlopen(request).read().decode())
                         """)),
             Operation(
                 method: "DELETE", name: "deleteBytes", title: "Delete a key",

@@ -31,15 +31,18 @@ extension Operation {
 
     public var javascript: String {
         if let own = sample.javascript { return own }
-        if isStream { return "needletail.watch('\(url)', console.log)" }
         let token = token.map { $0.script == "token" ? "{ token }" : "{ token: \($0.script) }" }
+        if isStream {
+            return "needletail.watch('\(url)', console.log\(token.map { ", \($0)" } ?? ""))"
+        }
         return "await needletail.\(call("'", token))"
     }
 
     public var python: String {
         if let own = sample.python { return own }
         if isStream {
-            return "for change in needletail.watch(\"\(url)\"):\n    print(change)"
+            let token = token.map { ", token=\($0.script)" } ?? ""
+            return "for change in needletail.watch(\"\(url)\"\(token)):\n    print(change)"
         }
         return "needletail.\(call("\"", token?.script))"
     }

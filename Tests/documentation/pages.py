@@ -161,6 +161,10 @@ def run(top, name, verbose):
                 status, found = place.play(language, block)
                 good = status in (0, None) and "Error" not in found
                 yield good, f"{said}: {language}" + ("" if good else f"\n{found}")
+            elif language == "lua":
+                status, found = shell.say(f"redis-cli -p 6660 EVAL {shlex.quote(block)} 1 key argument")
+                good = status == 0 and "ERR" not in found
+                yield good, f"{said}: lua" + ("" if good else f"\n{found}")
             elif language == "html":
                 yield from page(place, said, block)
             elif language in PROXIES and "live.example" in block:

@@ -6,7 +6,12 @@ import subprocess
 from place import ADDRESS, ADMIN, Place
 
 #: What can't be asked by itself.
-ELSEWHERE = {"/admin/connections/{address}": "it needs the address of another client"}
+ELSEWHERE = {
+    "/admin/connections/{address}": "it needs the address of another client",
+    "/apikeys/{id}": "it needs the id of a key",
+    "/token/refresh": "it needs the refresh token of a login",
+    "/cluster/join": "members say it to each other",
+}
 
 SETUP = {
     "JavaScript": f"""import * as needletail from 'http://{ADDRESS}/needletail.js'
@@ -20,11 +25,12 @@ token, admin = log_in("alice", "open sesame"), log_in("admin", "a long secret")
 """,
     "Shell": f"""log_in() {{ curl -s --json "{{\\"secret\\":\\"$2\\"}}" {ADDRESS}/auth/$1 | sed 's/.*"token":"//; s/".*//'; }}
 TOKEN=$(log_in alice 'open sesame'); ADMIN=$(log_in admin 'a long secret')
+KEY=$(curl -s -H "Authorization: Bearer $TOKEN" --json '{{"name":"my program"}}' {ADDRESS}/apikeys | sed 's/.*"key":"//; s/".*//')
 """,
 }
 
 
-def answer_to(place, language, source, is_stream):
+def answer_to(place, language, source, is_stream, is_text):
     if language == "Shell":
         ended = subprocess.run(
             ["timeout", "1", "bash", "-c", SETUP[language] + source] if is_stream
@@ -41,6 +47,8 @@ def answer_to(place, language, source, is_stream):
             source = f"print(json.dumps({source}))"
         text = place.play("python", SETUP[language] + source.replace(
             "print(change)", "print(json.dumps(change))"))[1]
+    if is_text:
+        return text.strip().strip('"')
     lines = [line.removeprefix("data: ") for line in text.splitlines()]
     found = [line for line in lines if line[:1] in "{[" and line]
     if not found:
@@ -49,7 +57,7 @@ def answer_to(place, language, source, is_stream):
 
 
 def differences(found, wanted, path=""):
-    """Where an answer is not as the example says. Times, names of nodes and counts may differ."""
+    """Where an answer is not as the example says. Times, names of nodes and counts may differ, and what has a `…`."""
     if isinstance(wanted, dict) and isinstance(found, dict):
         for name in wanted:
             if name not in found:
@@ -59,10 +67,18 @@ def differences(found, wanted, path=""):
     elif type(found) is not type(wanted):
         yield f"{path} is {found!r} instead of {wanted!r}"
     elif isinstance(wanted, list):
-        if found != wanted:
+        if wanted and isinstance(wanted[0], dict) and found:
+            yield from differences(found[0], wanted[0], f"{path}0.")
+        elif found != wanted:
             yield f"{path} is {found} instead of {wanted}"
-    elif found != wanted and (isinstance(wanted, str) and "token" not in path and "node_id" not in path):
+    elif found != wanted and (isinstance(wanted, str) and "…" not in wanted and "token" not in path and "node_id" not in path):
         yield f"{path} is {found!r} instead of {wanted!r}"
+
+
+def in_order(paths):
+    """What deletes comes after what reads, and who logs out does so at the end."""
+    operations = [(path, method, operation) for path in paths for method, operation in paths[path].items()]
+    return sorted(operations, key=lambda each: (each[0] == "/logout", each[1] == "delete"))
 
 
 def run(top, name, verbose):
@@ -74,28 +90,28 @@ def run(top, name, verbose):
             # The admin's samples are about him.
             subprocess.run(["curl", "-s", "--json", '{"secret":"open sesame"}', f"{ADDRESS}/auth/bob"],
                            capture_output=True, check=True)
-            for path, operations in paths.items():
-                for method, operation in operations.items():
-                    sample = [s for s in operation["x-codeSamples"] if s["lang"] == language]
-                    said = f"{language}: {method.upper()} {path}"
-                    if not sample:
-                        yield None, f"{said}: there is no sample"
-                        continue
-                    if path in ELSEWHERE:
-                        yield None, f"{said}: {ELSEWHERE[path]}"
-                        continue
-                    first = next(iter(operation["responses"].values()))
-                    (kind, content), = first.get("content", {"": {}}).items()
-                    wanted = content.get("example")
-                    if kind == "text/html":
-                        continue  # a page for people: Tests/clients opens it
-                    if isinstance(wanted, str):
-                        wanted = json.loads(wanted.removeprefix("data: "))
-                    try:
-                        found = answer_to(place, language, sample[0]["source"], kind == "text/event-stream")
-                        wrong = list(differences(found, wanted)) if wanted is not None else []
-                        yield not wrong, f"{said}: {'; '.join(wrong)}" if wrong else said
-                    except Exception as error:
-                        yield False, f"{said}: {error}"
+            for path, method, operation in in_order(paths):
+                sample = [s for s in operation["x-codeSamples"] if s["lang"] == language]
+                said = f"{language}: {method.upper()} {path}"
+                if not sample:
+                    yield None, f"{said}: there is no sample"
+                    continue
+                if path in ELSEWHERE:
+                    yield None, f"{said}: {ELSEWHERE[path]}"
+                    continue
+                first = next(iter(operation["responses"].values()))
+                (kind, content), = first.get("content", {"": {}}).items()
+                wanted = content.get("example")
+                if kind == "text/html":
+                    continue  # a page for people: Tests/clients opens it
+                is_text = kind not in ("application/json", "text/event-stream", "")
+                if isinstance(wanted, str) and not is_text:
+                    wanted = json.loads(wanted.removeprefix("data: "))
+                try:
+                    found = answer_to(place, language, sample[0]["source"], kind == "text/event-stream", is_text)
+                    wrong = list(differences(found, wanted)) if wanted is not None else []
+                    yield not wrong, f"{said}: {'; '.join(wrong)}" if wrong else said
+                except Exception as error:
+                    yield False, f"{said}: {error}"
         finally:
             place.end()
