@@ -518,7 +518,8 @@ import Wire
         #expect(try redis.ask("REPLICAOF", "NO", "ONE").hasPrefix("-NOPERM "))
         #expect(try redis.ask("AUTH", "admin", "the operator's") == "OK")
         for words in joining {
-            #expect(try redis.ask(words).hasPrefix("-ERR This version runs alone"), "\(words)")
+            let reply = words[1] == "FORGET" ? "Unknown node" : "A node joins a cluster when"
+            #expect(try redis.ask(words).hasPrefix("-ERR \(reply)"), "\(words)")
         }
         #expect(try redis.ask("REPLICAOF", "NO", "ONE") == "OK")
         #expect(try redis.ask("ROLE").hasPrefix("[master "))

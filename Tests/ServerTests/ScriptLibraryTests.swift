@@ -18,7 +18,7 @@ import Wire
             "return cjson.encode({[1] = 1, [100] = 2})",
             "-ERR user_script:1: Cannot serialise table: excessively sparse array"
         ),
-        ("cjson.encode_sparse_array(true) return #cjson.encode({[1] = 1, [100] = 2})", "17"),
+        ("cjson.encode_sparse_array(true) return #cjson.encode({[1] = 1, [100] = 2})", "15"),
         ("return cjson.encode(cjson.null)", "null"),
         ("return cjson.encode({cjson.null, true, false})", "[null,true,false]"),
         ("return cjson.encode(print)", "-ERR"),
@@ -49,8 +49,11 @@ import Wire
             "-ERR user_script:1: Expected value but found T_END at character 1"
         ),
         // cmsgpack.
-        ("return cmsgpack.pack({1, 2, 3})", "\u{1}\u{2}\u{3}"),
-        ("return redis.sha1hex(cmsgpack.pack('a', 1, -1, 300, 1.5, true, {a = 1}))", "4"),
+        ("return {cmsgpack.pack({1, 2, 3}):byte(1, -1)}", "[147 1 2 3]"),
+        (
+            "return redis.sha1hex(cmsgpack.pack('a', 1, -1, 300, 1.5, true, {a = 1}))",
+            "50169bd80b59dfae839d4e33ad66884df8038d42"
+        ),
         (
             "local t = cmsgpack.unpack(cmsgpack.pack({a = {1, 2.5, 'x', false}})) return {t.a[1], tostring(t.a[2]), t.a[3]}",
             "[1 2.5 x]"

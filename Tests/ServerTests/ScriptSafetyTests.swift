@@ -12,7 +12,7 @@ import Wire
             local pieces = 0
             local function reader()
                 pieces = pieces + 1
-                if pieces > 200 then return nil end
+                if pieces > 300 then return nil end
                 collectgarbage() local t = {} for i = 1, 100 do t[i] = ('x'):rep(i) .. pieces end
                 return 'local a' .. pieces .. ' = 1\\n'
             end
