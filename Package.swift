@@ -108,13 +108,7 @@ let package = Package(
             swiftSettings: strict),
         .target(name: "Reference", exclude: ["README.md"], swiftSettings: strict),
         .executableTarget(
-            name: "needletail", dependencies: ["Node", "Options", "CGlibc"], swiftSettings: strict,
-            linkerSettings: [
-                // See Sources/CMachine/scalar_names.c.
-                .unsafeFlags(
-                    ["-Xlinker", "--wrap=_swift_stdlib_getScalarName"],
-                    .when(configuration: .release))
-            ]),
+            name: "needletail", dependencies: ["Node", "Options", "CGlibc"], swiftSettings: strict),
         .target(
             name: "CLI", dependencies: ["Wire", "COpenSSL"], exclude: ["README.md"],
             swiftSettings: strict,

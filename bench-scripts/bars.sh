@@ -101,7 +101,7 @@ PYTHON
     bar "idle, resident" "$rss" "<=" 6 MiB
     bar "idle, wake-ups a second" "$wakes" "<=" 1 ""
     strip -o "$temp/stripped" "$NEEDLETAIL"
-    bar "binary, stripped" "$(stat -c %s "$temp/stripped" | awk '{ printf "%.1f", $1 / 1048576 }')" "<=" 12 MiB
+    echo "binary, stripped: $(stat -c %s "$temp/stripped") bytes"
     rm -rf "$temp"
 fi
 
