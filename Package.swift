@@ -49,8 +49,9 @@ let package = Package(
             name: "Machine", dependencies: ["CLiburing", "CMachine"], exclude: ["README.md"],
             swiftSettings: strict,
             linkerSettings: [.linkedLibrary(":liburing.a")]),
+        .target(name: "Invariant", swiftSettings: strict),
         .target(
-            name: "Wire",
+            name: "Wire", dependencies: ["Invariant"],
             exclude: [
                 "HTTP/README.md", "JSON/README.md", "RESP/README.md", "RESP/Commands/README.md",
                 "WebSocket/README.md",
@@ -58,12 +59,12 @@ let package = Package(
             swiftSettings: strict),
         .target(name: "CKeyspace"),
         .target(
-            name: "Keyspace", dependencies: ["CKeyspace"],
+            name: "Keyspace", dependencies: ["Invariant", "CKeyspace"],
             exclude: ["README.md", "Collections/README.md"],
             swiftSettings: strict),
         .target(name: "CJournal"),
         .target(
-            name: "Journal", dependencies: ["Keyspace", "CJournal", "CZstd"],
+            name: "Journal", dependencies: ["Invariant", "Keyspace", "CJournal", "CZstd"],
             exclude: ["README.md", "RDB/README.md"], swiftSettings: small,
             linkerSettings: [.linkedLibrary(":libzstd.a")]),
         .target(
@@ -77,17 +78,17 @@ let package = Package(
             name: "Simulation", dependencies: ["Journal", "Keyspace", "Cluster"],
             exclude: ["README.md"], swiftSettings: strict),
         .target(
-            name: "Identity", dependencies: ["COpenSSL", "Wire"], exclude: ["README.md"],
+            name: "Identity", dependencies: ["Invariant", "COpenSSL", "Wire"], exclude: ["README.md"],
             swiftSettings: small, linkerSettings: [.linkedLibrary(":libcrypto.a")]),
         .target(
-            name: "TLS", dependencies: ["COpenSSL"], exclude: ["README.md"], swiftSettings: small,
+            name: "TLS", dependencies: ["Invariant", "COpenSSL"], exclude: ["README.md"], swiftSettings: small,
             // In this order: the one needs the other.
             linkerSettings: [.linkedLibrary(":libssl.a"), .linkedLibrary(":libcrypto.a")]),
         .target(
-            name: "HTTP2", dependencies: ["CNghttp2"], exclude: ["README.md"],
+            name: "HTTP2", dependencies: ["Invariant", "CNghttp2"], exclude: ["README.md"],
             swiftSettings: strict, linkerSettings: [.linkedLibrary(":libnghttp2.a")]),
         .target(
-            name: "Compression", dependencies: ["CZlib", "CZstd"], exclude: ["README.md"],
+            name: "Compression", dependencies: ["Invariant", "CZlib", "CZstd"], exclude: ["README.md"],
             swiftSettings: strict,
             linkerSettings: [.linkedLibrary(":libz.a"), .linkedLibrary(":libzstd.a")]),
         .target(name: "Options", exclude: ["README.md"], swiftSettings: small),

@@ -1,6 +1,6 @@
 @testable import Wire
 
-/// Percent-decoding, and the walks over a path's segments and a query's items.
+/// Percent-decoding, and the walk over a query's items.
 @_cdecl("LLVMFuzzerTestOneInput")
 func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     let bytes = Array(UnsafeBufferPointer(start: start, count: count))
@@ -17,14 +17,6 @@ func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     demand(path == plainly(bytes), "decoded by another reader")
 
     let range = ByteRange(start: 0, count: UInt32(count))
-    var segments = PathSegments(range)
-    var joined: [UInt8] = Array(bytes.prefix(1))
-    while let segment = segments.next(in: bytes.span.bytes) {
-        if joined.count > 1 || segment.start > 1 { joined.append(0x2F) }
-        joined += bytes[Int(segment.start)..<Int(segment.end)]
-    }
-    demand(joined == bytes, "segments that don't make the path")
-
     var items = QueryItems(range)
     var before = 0
     while let item = items.next(in: bytes.span.bytes) {

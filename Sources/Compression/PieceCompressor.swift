@@ -1,6 +1,7 @@
 internal import CZlib
 internal import CZstd
 internal import Glibc
+import Invariant
 
 /// What a compressed reply carries from one piece to the next.
 public final class CodedReply {

@@ -1,5 +1,6 @@
 internal import CNghttp2
 internal import Glibc
+import Invariant
 
 /// One HTTP/2 connection without its socket, seen as many lines of HTTP/1.1.
 ///

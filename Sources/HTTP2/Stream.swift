@@ -1,5 +1,6 @@
 internal import CNghttp2
 internal import Glibc
+import Invariant
 
 /// One request of an HTTP/2 connection and its reply, as a line of HTTP/1.1 text.
 @safe public struct HTTP2Stream {

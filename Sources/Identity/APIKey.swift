@@ -1,3 +1,5 @@
+import Invariant
+
 /// What a credential may do. A user's own token has them all but `admin`.
 public struct Scopes: OptionSet, Sendable, BitwiseCopyable {
     public let rawValue: UInt8

@@ -1,4 +1,5 @@
 internal import Glibc
+import Invariant
 
 /// Token buckets for any number of principals in fixed memory.
 ///

@@ -1,3 +1,5 @@
+import Invariant
+
 /// Logins from the question to the verdict: the decisions behind `POST /auth/{user}` and `AUTH`.
 ///
 /// A state machine without clock, randomness or threads. `ask` gives the verdict at once where no

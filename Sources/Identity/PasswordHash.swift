@@ -1,4 +1,5 @@
 internal import COpenSSL
+import Invariant
 
 /// Makes OpenSSL's providers ready, once. No configuration file is read: a statically linked
 /// library must not load whatever modules the machine's `openssl.cnf` names.

@@ -1,3 +1,4 @@
+import Invariant
 internal import Wire
 
 /// An API key as the store has it: all about it but the key itself, of which only the digest is kept.

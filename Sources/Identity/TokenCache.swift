@@ -1,4 +1,5 @@
 internal import Glibc
+import Invariant
 
 /// Who a verified credential speaks for, in the few words that a request needs.
 public struct Principal: Equatable, Sendable, BitwiseCopyable {

@@ -84,12 +84,10 @@ public struct LogRecord {
     /// before the walk came there.
     public var isOvertaken = false
     public var table: UnsafeRawBufferPointer
-    /// Of bytes; at most `contentTypeBytesMax`.
+    /// Empty unless the value is bytes.
     public var contentType: UnsafeRawBufferPointer
     public var key: UnsafeRawBufferPointer
     public var value: UnsafeRawBufferPointer
-
-    public static let contentTypeBytesMax = 1 << 16 - 1
 
     public init() {
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)

@@ -1,3 +1,4 @@
+import Invariant
 public import Keyspace
 
 /// One shard's log as it is written: gathers the records of a turn into a frame, and says which

@@ -1,4 +1,5 @@
 import CZstd
+import Invariant
 import Keyspace
 
 /// Makes blocks out of rows: columns, then zstd. A worker has one and keeps it.

@@ -1,3 +1,4 @@
+import Invariant
 public import Keyspace
 
 /// A snapshot as it is written, by one worker at a time.

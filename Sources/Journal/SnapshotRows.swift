@@ -1,3 +1,5 @@
+import Invariant
+
 /// Records of one shard on their way into a snapshot: as many as make a block.
 ///
 /// The shard only copies them here, some hundreds a turn. Whatever takes time (columns,

@@ -1,3 +1,5 @@
+import Invariant
+
 /// Where the records of one shard lie: segments that are filled from the front and emptied as
 /// a whole.
 ///

@@ -1,3 +1,5 @@
+import Invariant
+
 /// Checking the whole against itself, for tests: it takes as long as there are records.
 extension Keyspace {
     /// Stops the process when index, arena, listings, wheel or counters disagree.

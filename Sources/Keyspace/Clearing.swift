@@ -1,3 +1,5 @@
+import Invariant
+
 /// The records that a table had when it was cleared. They are invisible, and are removed a few at a time.
 struct Clearing {
     let table: TableNumber

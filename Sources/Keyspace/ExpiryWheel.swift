@@ -1,3 +1,5 @@
+import Invariant
+
 /// Which records fall due when: a hierarchical timing wheel of doubly linked lists whose links
 /// lie in the records themselves.
 ///

@@ -1,4 +1,5 @@
 internal import Glibc
+import Invariant
 
 /// The topics that a credential names, packed so that a check reads a few words and allocates nothing.
 ///

@@ -1,4 +1,5 @@
 internal import CKeyspace
+import Invariant
 
 /// From a key's hash to its record: an extendible hash table whose segments are single pages.
 ///

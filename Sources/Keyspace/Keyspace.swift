@@ -1,3 +1,5 @@
+import Invariant
+
 /// What happens to a write when the memory limit is reached.
 public enum Eviction: UInt8, Sendable {
     /// It is refused; reads go on.

@@ -1,4 +1,5 @@
 import Glibc
+import Invariant
 
 /// A change of a part of a value: at a place, so many bytes are replaced by others. Of a list they are
 /// whole elements.

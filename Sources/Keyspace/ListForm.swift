@@ -1,4 +1,5 @@
 import Glibc
+import Invariant
 
 /// How a list lies in its record's value: its elements side by side in one block, with room left at
 /// both ends.

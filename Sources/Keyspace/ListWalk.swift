@@ -1,4 +1,5 @@
 import Glibc
+import Invariant
 
 /// A place between two elements of a list. A walk over a long list can be interrupted there and go on
 /// later, as long as the list is the same.

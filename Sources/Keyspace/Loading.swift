@@ -1,3 +1,5 @@
+import Invariant
+
 /// Filling a keyspace at a start, when all records come at once and nobody reads yet.
 ///
 /// The index begins with the pages it will need, and the records are put in order once, at the end,

@@ -1,3 +1,5 @@
+import Invariant
+
 /// Memory for the index and the listings: pages of 4 KiB, and blocks of 512 bytes cut from them.
 ///
 /// Both structures grow one piece at a time, so nothing is ever copied into something twice its

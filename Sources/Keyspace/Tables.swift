@@ -1,3 +1,5 @@
+import Invariant
+
 /// The number that stands for a table in memory; 20 bits.
 public typealias TableNumber = UInt32
 

@@ -1,3 +1,5 @@
+import Invariant
+
 /// The deleted keys whose versions are still remembered, oldest first.
 ///
 /// A tombstone makes a key's version go on after a delete, and keeps an old write that arrives

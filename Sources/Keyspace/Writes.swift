@@ -1,3 +1,5 @@
+import Invariant
+
 /// Writing: every path by which a record comes, changes and goes.
 extension Keyspace {
     /// Writes a value over whatever the key has, if its owner and the condition allow it.

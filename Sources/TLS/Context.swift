@@ -1,4 +1,5 @@
 internal import COpenSSL
+import Invariant
 
 /// What is spoken inside a secure connection, as the two sides agree on it during the handshake (ALPN,
 /// RFC 7301).

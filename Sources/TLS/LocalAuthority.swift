@@ -1,5 +1,6 @@
 internal import COpenSSL
 internal import Glibc
+import Invariant
 
 /// A certificate authority of one's own, and what it signs: for a laptop, a test, a network at home.
 ///

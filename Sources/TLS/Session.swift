@@ -1,5 +1,6 @@
 internal import COpenSSL
 internal import Glibc
+import Invariant
 
 /// One secure connection without its socket: encrypted bytes in, plain bytes out, and back.
 ///

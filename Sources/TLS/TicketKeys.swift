@@ -1,3 +1,5 @@
+import Invariant
+
 /// The keys under which clients keep their sessions, so that a client that comes back is spared
 /// most of the handshake.
 ///

@@ -107,16 +107,6 @@ func encoded(_ bytes: [UInt8]) -> String {
         return found
     }
 
-    private func segments(_ path: String) -> [String] {
-        let bytes = Array("\(path)/after".utf8)
-        var segments = PathSegments(ByteRange(start: 0, count: UInt32(path.utf8.count)))
-        var found: [String] = []
-        while let segment = segments.next(in: bytes.span.bytes) {
-            found.append(text(segment, bytes))
-        }
-        return found
-    }
-
     @Test func `walks the items of a query in order`() {
         #expect(items("") == [])
         #expect(items("a=1") == ["a=1"])
@@ -129,33 +119,6 @@ func encoded(_ bytes: [UInt8]) -> String {
             items("a-name-that-is-longer-than-lanes=and-a-value-too&x") == [
                 "a-name-that-is-longer-than-lanes=and-a-value-too", "x",
             ])
-    }
-
-    @Test func `walks the segments of a path`() {
-        #expect(segments("/") == [""])
-        #expect(segments("/a") == ["a"])
-        #expect(segments("/t/key/k") == ["t", "key", "k"])
-        #expect(segments("/t/key/a%2Fb") == ["t", "key", "a%2Fb"])
-        #expect(segments("/a/") == ["a", ""])
-        #expect(segments("//a") == ["", "a"])
-        #expect(segments("/../.") == ["..", "."])
-        #expect(
-            segments("/a-segment-longer-than-sixteen/b") == [
-                "a-segment-longer-than-sixteen", "b",
-            ])
-    }
-
-    @Test func `tells what of a path has not been walked`() {
-        let bytes = Array("/v1/kv/a/b".utf8)
-        var segments = PathSegments(ByteRange(start: 0, count: UInt32(bytes.count)))
-        _ = segments.next(in: bytes.span.bytes)
-        _ = segments.next(in: bytes.span.bytes)
-        #expect(text(segments.rest, bytes) == "a/b")
-        _ = segments.next(in: bytes.span.bytes)
-        _ = segments.next(in: bytes.span.bytes)
-        #expect(segments.rest.isEmpty)
-        let next = segments.next(in: bytes.span.bytes)
-        #expect(next == nil)
     }
 
     @Test func `compares bytes with words, with and without regard to case`() {

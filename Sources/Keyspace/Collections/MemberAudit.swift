@@ -1,3 +1,5 @@
+import Invariant
+
 /// Checking a collection against itself, for tests.
 extension Members {
     /// Stops the process when counts, order or pages disagree.

@@ -1,4 +1,5 @@
 import Glibc
+import Invariant
 
 /// A collection in memory of its own: where small ones are changed, and where new ones are put together.
 ///

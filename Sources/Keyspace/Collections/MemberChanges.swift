@@ -1,4 +1,5 @@
 import Glibc
+import Invariant
 
 /// Hashes, sets and sorted sets are changed member by member.
 extension Keyspace {

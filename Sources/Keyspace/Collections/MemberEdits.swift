@@ -1,3 +1,5 @@
+import Invariant
+
 /// Changes of a collection, one after the other in the caller's memory: what a command hands to the
 /// keyspace, and what the log keeps.
 ///

@@ -1,4 +1,5 @@
 import Glibc
+import Invariant
 
 /// One member of a hash, a set or a sorted set. Its bytes are good as long as the collection's.
 @safe

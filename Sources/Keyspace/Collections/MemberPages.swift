@@ -1,3 +1,5 @@
+import Invariant
+
 /// The pages of a large collection: 2 KiB each, numbered from 1, in one piece of memory behind a head.
 ///
 /// ```

@@ -1,3 +1,5 @@
+import Invariant
+
 /// An order of a large collection's members, in its pages: by their hashes, which finds a member by its
 /// name, or by score and name, which is the order of a sorted set.
 ///

@@ -1,3 +1,5 @@
+import Invariant
+
 /// A look at the members of a hash, a set or a sorted set where they lie; good as long as the record.
 ///
 /// A small collection is its members side by side behind two bytes: its kind and how many there are. A

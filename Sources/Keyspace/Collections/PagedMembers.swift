@@ -1,3 +1,5 @@
+import Invariant
+
 /// A large collection: its members by hash, those of a sorted set also by score.
 ///
 /// Each change touches a few pages. Where there are not enough, nothing is changed, and the answer says

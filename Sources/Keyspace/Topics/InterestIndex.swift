@@ -1,3 +1,5 @@
+import Invariant
+
 /// For each topic of this shard's changes, the shards that have subscribers.
 ///
 /// A topic stays for a while after its last subscriber has left, because a client whose connection broke

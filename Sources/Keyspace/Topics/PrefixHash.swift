@@ -1,3 +1,5 @@
+import Invariant
+
 /// The hashes of all beginnings of a key, one after the other.
 ///
 /// A change asks for topics by each length of prefix that somebody listens to in its table. Hashing

@@ -1,3 +1,5 @@
+import Invariant
+
 /// What changed lately on this shard, as text: told to listeners once it is safe, and kept for
 /// those who come back and ask for what they missed.
 ///

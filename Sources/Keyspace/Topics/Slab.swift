@@ -1,4 +1,5 @@
 import Glibc
+import Invariant
 
 /// Places of plain data, named by a number, that are taken and given back in any order.
 ///

@@ -1,4 +1,5 @@
 import Glibc
+import Invariant
 
 /// What a shard's own connections listen to: topics, and for each its subscriptions.
 ///

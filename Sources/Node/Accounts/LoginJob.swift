@@ -4,7 +4,7 @@ import Machine
 
 /// One password hash on its way from the desk to the worker and back. The worker pool has a pointer
 /// to it, so it must not move.
-@safe struct LoginJob: ~Copyable {
+@safe struct LoginJob: WorkerJob, ~Copyable {
     enum Outcome {
         /// There was no memory for the hash, or there is no worker.
         case failed
@@ -12,31 +12,15 @@ import Machine
         case compared(Bool)
     }
 
-    /// Must be the first field, so that a pointer to the job is also a pointer to this struct.
     var job: Job
     let hashing: Logins.Hashing
     var outcome = Outcome.failed
-
-    typealias Place = UnsafeMutablePointer<LoginJob>
 
     static func make(inbox: CompletionInbox, _ hashing: Logins.Hashing) -> Place {
         let place = Place.allocate(capacity: 1)
         unsafe place.initialize(
             to: LoginJob(job: Job(inbox: inbox) { unsafe LoginJob.run($0) }, hashing: hashing))
         return unsafe place
-    }
-
-    static func free(_ place: Place) {
-        unsafe place.deinitialize(count: 1)
-        unsafe place.deallocate()
-    }
-
-    static func asJob(_ place: Place) -> UnsafeMutablePointer<Job> {
-        unsafe UnsafeMutableRawPointer(place).assumingMemoryBound(to: Job.self)
-    }
-
-    static func of(_ job: UnsafeMutablePointer<Job>) -> Place {
-        unsafe UnsafeMutableRawPointer(job).assumingMemoryBound(to: LoginJob.self)
     }
 
     /// The worker's `nice` value: shards go first. A hash takes a core for tens of milliseconds,

@@ -48,16 +48,13 @@ import Wire
 }
 
 /// One token on its way to the worker and back.
-@safe struct SignatureJob {
-    /// Must be the first field, so that a pointer to the job is also a pointer to this struct.
+@safe struct SignatureJob: WorkerJob {
     var job: Job
     let token: [UInt8]
     let keys: PublicKeys
     let keysSeen: Int
     let line: UInt32
     var isSigned = false
-
-    typealias Place = UnsafeMutablePointer<SignatureJob>
 
     static func make(
         inbox: CompletionInbox, _ token: RawSpan, _ keys: PublicKeys, _ keysSeen: Int,
@@ -75,15 +72,6 @@ import Wire
                 keysSeen: keysSeen,
                 line: line))
         return unsafe place
-    }
-
-    static func free(_ place: Place) {
-        unsafe place.deinitialize(count: 1)
-        unsafe place.deallocate()
-    }
-
-    static func asJob(_ place: Place) -> UnsafeMutablePointer<Job> {
-        unsafe UnsafeMutableRawPointer(place).assumingMemoryBound(to: Job.self)
     }
 }
 

@@ -3,7 +3,7 @@ import Keyspace
 import Machine
 
 /// File work that may take long. A worker does it and returns it to the shard.
-@safe struct DiskJob {
+@safe struct DiskJob: WorkerJob {
     enum Work {
         case sync(Sync)
         case segment(LogWriter.SegmentWish, zeroed: Bool)
@@ -18,7 +18,6 @@ import Machine
         let stamp: Stamp
     }
 
-    /// Must be the first field, so that a pointer to the job is also a pointer to this struct.
     var job: Job
     let disk: FileDisk
     let work: Work
@@ -28,27 +27,12 @@ import Machine
     /// How long the work took.
     var ns: UInt64 = 0
 
-    typealias Place = UnsafeMutablePointer<DiskJob>
-
     static func make(_ work: Work, _ disk: FileDisk, _ inbox: CompletionInbox) -> Place {
         let place = Place.allocate(capacity: 1)
         unsafe place.initialize(
             to: DiskJob(
                 job: Job(inbox: inbox) { unsafe DiskJob.run($0) }, disk: disk, work: work))
         return unsafe place
-    }
-
-    static func free(_ place: Place) {
-        unsafe place.deinitialize(count: 1)
-        unsafe place.deallocate()
-    }
-
-    static func asJob(_ place: Place) -> UnsafeMutablePointer<Job> {
-        unsafe UnsafeMutableRawPointer(place).assumingMemoryBound(to: Job.self)
-    }
-
-    static func of(_ job: UnsafeMutablePointer<Job>) -> Place {
-        unsafe UnsafeMutableRawPointer(job).assumingMemoryBound(to: DiskJob.self)
     }
 
     /// Runs on a worker.

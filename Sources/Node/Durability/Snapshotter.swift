@@ -298,12 +298,10 @@ import Synchronization
 }
 
 /// Rows of a shard on their way to the worker and back.
-@safe struct RowsJob {
+@safe struct RowsJob: WorkerJob {
     var job: Job
     let rows: SnapshotRows
     fileprivate var snapshotter: Unmanaged<Snapshotter>?
-
-    typealias Place = UnsafeMutablePointer<RowsJob>
 
     static func make(shard: Int, _ inbox: CompletionInbox) -> Place {
         let place = Place.allocate(capacity: 1)
@@ -315,18 +313,5 @@ import Synchronization
                     unsafe place.pointee.snapshotter?._withUnsafeGuaranteedRef { $0.write(rows) }
                 }, rows: SnapshotRows(shard: shard), snapshotter: nil))
         return unsafe place
-    }
-
-    static func free(_ place: Place) {
-        unsafe place.deinitialize(count: 1)
-        unsafe place.deallocate()
-    }
-
-    static func asJob(_ place: Place) -> UnsafeMutablePointer<Job> {
-        unsafe UnsafeMutableRawPointer(place).assumingMemoryBound(to: Job.self)
-    }
-
-    static func of(_ job: UnsafeMutablePointer<Job>) -> Place {
-        unsafe UnsafeMutableRawPointer(job).assumingMemoryBound(to: RowsJob.self)
     }
 }

@@ -113,12 +113,10 @@ import Machine
 }
 
 /// A buffer of rows on its way from a shard to the worker and back.
-@safe struct DumpRowsJob {
+@safe struct DumpRowsJob: WorkerJob {
     var job: Job
     let rows: DumpRows
     private var dumper: Unmanaged<Dumper>?
-
-    typealias Place = UnsafeMutablePointer<DumpRowsJob>
 
     static func make(_ inbox: CompletionInbox) -> Place {
         let place = Place.allocate(capacity: 1)
@@ -135,16 +133,6 @@ import Machine
     /// Hands the rows to the worker. False: its queue is full.
     static func submit(_ place: Place, to worker: WorkerPool, for dumper: Dumper) -> Bool {
         unsafe place.pointee.dumper = Unmanaged.passUnretained(dumper)
-        return unsafe worker.submit(
-            UnsafeMutableRawPointer(place).assumingMemoryBound(to: Job.self))
-    }
-
-    static func free(_ place: Place) {
-        unsafe place.deinitialize(count: 1)
-        unsafe place.deallocate()
-    }
-
-    static func of(_ job: UnsafeMutablePointer<Job>) -> Place {
-        unsafe UnsafeMutableRawPointer(job).assumingMemoryBound(to: DumpRowsJob.self)
+        return unsafe worker.submit(asJob(place))
     }
 }

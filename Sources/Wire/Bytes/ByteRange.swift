@@ -1,3 +1,5 @@
+public import Invariant
+
 /// Where some bytes lie, counted from the start of the buffer they were parsed from.
 ///
 /// A parser answers with ranges instead of copies or spans: a range is plain data, so a parsed

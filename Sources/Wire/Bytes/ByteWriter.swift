@@ -1,3 +1,5 @@
+public import Invariant
+
 /// Appends bytes to memory that somebody else owns and has reserved.
 ///
 /// Whoever writes an answer knows how long it can get, so running out of room is our own bug and

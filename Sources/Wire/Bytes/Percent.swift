@@ -1,3 +1,5 @@
+import Invariant
+
 /// Percent-encoding (RFC 3986 2.1), and the query's older habit of writing a space as `+`.
 public enum Percent {
     /// Whose rules hold for `+`: in a path it is itself, in a query (as browsers' forms and curl's

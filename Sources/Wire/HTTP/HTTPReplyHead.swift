@@ -1,3 +1,5 @@
+public import Invariant
+
 /// Writes the head of a reply: a status line, `Date`, how the connection goes on, what the body is.
 ///
 /// `write` does it all for the common reply. Where more fields are needed, `start` it, add fields

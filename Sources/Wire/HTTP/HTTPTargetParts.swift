@@ -1,3 +1,5 @@
+import Invariant
+
 /// Walks the items of a query, `name=value` between ampersands, without copying them.
 ///
 /// Names may repeat, in order. An item without `=` has an empty value and says so; empty items, as
@@ -36,31 +38,4 @@ public struct QueryItems: Sendable, BitwiseCopyable {
             name: ByteRange(start, upTo: stop), value: ByteRange(stop &+ 1, upTo: valueEnd),
             hasValue: true)
     }
-}
-
-/// Walks the segments of a path between its slashes, without copying them.
-///
-/// Segments are raw: each is percent-decoded for itself, so that `%2F` stays inside a key. `/` has
-/// one segment, an empty one; so a slash at the end shows. Dots mean nothing.
-public struct PathSegments: Sendable, BitwiseCopyable {
-    private var next: Int
-    private let end: Int
-
-    /// `path` begins with a slash.
-    public init(_ path: ByteRange) {
-        next = Int(path.start) + 1
-        end = Int(path.end)
-    }
-
-    public mutating func next(in bytes: RawSpan) -> ByteRange? {
-        invariant(end <= bytes.byteCount, "a path outside of its buffer")
-        guard next <= end else { return nil }
-        let start = next
-        let stop = ByteScan.first(of: 0x2F, or: 0x2F, in: bytes, from: start, to: end)
-        next = stop &+ 1
-        return ByteRange(start, upTo: stop)
-    }
-
-    /// What has not been walked yet, slashes and all: for a key that is the rest of its path.
-    public var rest: ByteRange { ByteRange(min(next, end), upTo: end) }
 }

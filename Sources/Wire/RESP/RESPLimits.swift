@@ -17,8 +17,6 @@ public struct RESPLimits: Sendable, BitwiseCopyable {
 
     /// The longest line: a length, or a command of words (Redis: 64 KiB).
     public static let lineBytesMax = 64 * 1024
-    /// Words that a line command may have; a line has room for no more than half its length.
-    public static let inlineArgumentsMax = 1024 * 1024
 
     public init() {}
 

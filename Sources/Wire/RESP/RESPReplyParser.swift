@@ -40,9 +40,6 @@ public struct RESPReplyParser: Sendable {
 
     public init() {}
 
-    /// Bytes that have arrived and belong to no reply yet.
-    public var unreadCount: Int { unread.count - at }
-
     public mutating func feed(_ bytes: UnsafeRawBufferPointer) {
         if at > 0, at == unread.count || at > 64 * 1024 {
             unread.removeFirst(at)

@@ -1,3 +1,5 @@
+import Invariant
+
 /// Reads commands as Redis clients send them: an array of bulk strings, or a line of words.
 ///
 /// A parser is plain data that remembers how far it came in one command, as offsets from the

@@ -1,3 +1,5 @@
+public import Invariant
+
 /// The words of one command, wherever they lie: a look at memory that somebody else keeps.
 ///
 /// Packed, a command is one block that can be sent to another thread or kept for later: the count of

@@ -1,4 +1,5 @@
 import Glibc
+import Invariant
 
 /// Replies, one after another, in memory that grows as it has to and is used again.
 ///
@@ -34,11 +35,6 @@ public struct RESPWriter: ~Copyable {
     /// What has been written; good until the next write.
     public var written: UnsafeRawBufferPointer {
         unsafe UnsafeRawBufferPointer(start: base, count: count)
-    }
-
-    /// The same, for who changes it in place.
-    public var writtenMutable: UnsafeMutableRawBufferPointer {
-        unsafe UnsafeMutableRawBufferPointer(start: base, count: count)
     }
 
     @inline(__always)

@@ -1,3 +1,5 @@
+import Invariant
+
 /// Writes a server's frames (RFC 6455 5.1): whole, and never masked.
 public enum WebSocketFrame {
     public enum Kind: UInt8, Sendable, BitwiseCopyable {

@@ -1,3 +1,5 @@
+import Invariant
+
 /// Whether a request is the opening of a WebSocket connection (RFC 6455 4.2), and the answer to it.
 public enum WebSocketHandshake {
     public enum Verdict: Equatable, Sendable, BitwiseCopyable {
