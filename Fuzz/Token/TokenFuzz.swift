@@ -81,8 +81,8 @@ private func fuzzPasswordHash(_ input: [UInt8]) {
 private func fuzzForwarded(_ input: [UInt8]) {
     let trusted = TrustedProxies([AddressBlock("10.0.0.0/8")!, AddressBlock("fd00::/8")!])!
     var walk = ForwardedAddress(peer: IPAddress("10.0.0.1")!, trusted: trusted)
-    walk.hear(forwarded: input.span.bytes, trusted: trusted)
-    walk.hear(xForwardedFor: input.span.bytes, trusted: trusted)
+    walk.read(forwarded: input.span.bytes, trusted: trusted)
+    walk.read(xForwardedFor: input.span.bytes, trusted: trusted)
     _ = walk.client
     if case .bearer(let range) = AuthorizationHeader.parse(input.span.bytes) {
         invariant(!range.isEmpty && range.upperBound <= input.count, "a bearer token out of range")

@@ -38,7 +38,7 @@ struct Pipe {
             }
             guard let sent = link.sendSome(unsent) else { return ended("the connection is lost") }
             unsent = unsent.dropFirst(sent)
-            switch link.hear(withinMs: unsent.isEmpty && hasEnded ? -1 : 0) {
+            switch link.nextReply(withinMs: unsent.isEmpty && hasEnded ? -1 : 0) {
             case .bytes(let bytes): parser.feed(bytes)
             case .nothing: if sent == 0 { link.waitToSend() }
             case .closed(let why): return ended(why)
@@ -46,19 +46,19 @@ struct Pipe {
             }
             while case .reply(let value) = parser.next() {
                 if case .bulk(let text) = value, text == mark, hasEnded {
-                    tell("\(replies) replies, \(errors) errors")
+                    printError("\(replies) replies, \(errors) errors")
                     return errors == 0
                 }
                 replies += 1
                 guard case .error(let text) = value else { continue }
                 errors += 1
-                if errors <= Self.errorsShown { tell(String(decoding: text, as: UTF8.self)) }
+                if errors <= Self.errorsShown { printError(String(decoding: text, as: UTF8.self)) }
             }
         }
     }
 
     private func ended(_ why: String) -> Bool {
-        tell("\(why), after \(replies) replies, \(errors) of them errors")
+        printError("\(why), after \(replies) replies, \(errors) of them errors")
         return false
     }
 }

@@ -17,14 +17,14 @@ public enum Program {
             Files.write(1, Array(text.utf8))
             return 0
         case .refused(let why):
-            tell("needletail-cli: \(why)")
+            printError("needletail-cli: \(why)")
             return usageError
         case .run(let read): settings = read
         }
         // A pipe that nobody reads any more is an error of write's, not the end.
         signal(SIGPIPE, SIG_IGN)
         if settings.showsPassword, settings.warnsOfPassword {
-            tell(
+            printError(
                 "Warning: a password on the command line can be seen by others; "
                     + "better set NEEDLETAILCLI_AUTH")
         }
@@ -58,14 +58,14 @@ public enum Program {
         return 0
     }
 
-    static func tell(_ text: String) { Files.write(2, Array((text + "\n").utf8)) }
+    static func printError(_ text: String) { Files.write(2, Array((text + "\n").utf8)) }
 
     private static func askPassword(_ terminal: Terminal) -> String {
         Files.write(2, Array("Please input password: ".utf8))
         terminal.enterSecret()
         defer { terminal.restore() }
         let line = readLine(strippingNewline: true) ?? ""
-        tell("")
+        printError("")
         return line
     }
 
@@ -109,7 +109,7 @@ public enum Program {
                 case .words(let words):
                     guard session.run(words) == .failed else { continue }
                     guard session.isConnected else { return 1 }
-                case .open, .wrong: tell("Invalid argument(s)")
+                case .open, .wrong: printError("Invalid argument(s)")
                 }
                 status = 1
                 if settings.stopsAtError { return 1 }

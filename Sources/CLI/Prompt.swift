@@ -36,7 +36,7 @@ struct Prompt {
         for command in commands {
             history.add(String(decoding: command, as: UTF8.self))
             switch Words.split(command) {
-            case .open, .wrong: Program.tell("Invalid argument(s)")
+            case .open, .wrong: Program.printError("Invalid argument(s)")
             case .words(let words):
                 // Of several, each is shown with what it answers.
                 if commands.count > 1 {

@@ -47,7 +47,7 @@ struct Session {
 
     private func out(_ bytes: [UInt8]) { Files.write(1, bytes) }
 
-    private func tell(_ text: String) { Files.write(2, Array((text + "\n").utf8)) }
+    private func printError(_ text: String) { Files.write(2, Array((text + "\n").utf8)) }
 
     /// At a prompt an error is a reply as any other; elsewhere it is kept out of the output.
     private func show(_ value: RESPValue, isPlain: Bool = false) -> Outcome {
@@ -71,7 +71,7 @@ struct Session {
         isInTransaction = false
         switch Link.open(host: settings.host, port: settings.port) {
         case .failure(let failure):
-            tell("Could not connect to \(settings.host):\(settings.port): \(failure.reason)")
+            printError("Could not connect to \(settings.host):\(settings.port): \(failure.reason)")
             return false
         case .success(let link): self.link = link
         }
@@ -82,7 +82,7 @@ struct Session {
     private mutating func introduce() -> Bool {
         if let password = settings.password, !password.isEmpty {
             let words = ["AUTH"] + (settings.user.map { [$0] } ?? []) + [password]
-            if !isTaken(words) { tell("Warning: AUTH failed") }
+            if !isTaken(words) { printError("Warning: AUTH failed") }
         }
         if settings.protocolVersion == 3, !isTaken(["HELLO", "3"]) {
             settings.protocolVersion = 2
@@ -94,11 +94,11 @@ struct Session {
     private mutating func isTaken(_ words: [String]) -> Bool {
         switch ask(words.map { Array($0.utf8) }) {
         case .reply(.error(let text)):
-            tell(String(decoding: text, as: UTF8.self))
+            printError(String(decoding: text, as: UTF8.self))
             return false
         case .reply: return true
         case .lost(let why):
-            tell("Error: \(why)")
+            printError("Error: \(why)")
             return false
         case .interrupted: return false
         }
@@ -111,7 +111,7 @@ struct Session {
             self.link = nil
             return .lost("Server closed the connection")
         }
-        return hear()
+        return nextReply()
     }
 
     /// Replies for this program rather than for its user, to commands that are sent together; nil when one is
@@ -121,14 +121,14 @@ struct Session {
         guard let link, link.send(commands.flatMap(Self.request)) else { return nil }
         var replies: [RESPValue] = []
         while replies.count < commands.count {
-            switch hear() {
+            switch nextReply() {
             case .reply(.error(let text)) where commands.count == 1:
-                tell(String(decoding: text, as: UTF8.self))
+                printError(String(decoding: text, as: UTF8.self))
                 return nil
             case .reply(.push): continue
             case .reply(let value): replies.append(value)
             case .lost(let why):
-                tell("Error: \(why)")
+                printError("Error: \(why)")
                 return nil
             case .interrupted: return nil
             }
@@ -168,7 +168,7 @@ struct Session {
     }
 
     /// The next reply.
-    private mutating func hear() -> Answer {
+    private mutating func nextReply() -> Answer {
         while let link {
             switch parser.next() {
             case .reply(let value): return .reply(value)
@@ -177,7 +177,7 @@ struct Session {
                 return .lost("Protocol error, \(what)")
             case .needMore: break
             }
-            switch link.hear() {
+            switch link.nextReply() {
             case .bytes(let bytes): parser.feed(bytes)
             case .nothing: continue
             case .interrupted: return .interrupted
@@ -206,7 +206,7 @@ struct Session {
             let number = Int(String(decoding: words[0], as: UTF8.self))
         {
             guard number > 0 else {
-                tell("Error: how often must be a positive number")
+                printError("Error: how often must be a positive number")
                 return .failed
             }
             times = number
@@ -227,8 +227,8 @@ struct Session {
         if let outcome = own(name, text, words) { return outcome }
         if let link, link.isOver {
             self.link = nil
-            tell("The server had closed the connection; connecting again")
-            if isInTransaction { tell("The transaction is lost with it") }
+            printError("The server had closed the connection; connecting again")
+            if isInTransaction { printError("The transaction is lost with it") }
         }
         if link == nil, !connect() { return .failed }
         return exchange(words, name: name, isPlain: Self.isPlain(text), named: first)
@@ -282,15 +282,15 @@ struct Session {
                 _ = connect()
                 return .failed
             case .lost(let why):
-                tell("Error: \(why)")
+                printError("Error: \(why)")
                 if !["quit", "shutdown"].contains(name) {
-                    tell("Whether the command was carried out is not known")
+                    printError("Whether the command was carried out is not known")
                 }
                 return .failed
             case .reply(.push(let items)) where !streams:
                 // Said unasked, between a command and its reply.
                 out(ReplyText.render(.push(items), form))
-                answer = hear()
+                answer = nextReply()
             case .reply(.error(let bytes)) where hops < Self.hopsMax && follow(bytes):
                 hops += 1
                 answer = ask(words)
@@ -307,14 +307,14 @@ struct Session {
     private mutating func listen() -> Outcome {
         if isInteractive { out(Array("Reading messages... (press Ctrl-C to quit)\n".utf8)) }
         while true {
-            switch hear() {
+            switch nextReply() {
             case .reply(let value): _ = show(value)
             case .interrupted:
                 // A connection of its own is the way out that every server knows.
                 link = nil
                 return connect() ? .done : .failed
             case .lost(let why):
-                tell("Error: \(why)")
+                printError("Error: \(why)")
                 return .failed
             }
         }

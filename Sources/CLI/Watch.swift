@@ -21,18 +21,18 @@ struct Watch {
         while true {
             switch Link.open(host: host, port: port) {
             case .failure(let failure):
-                tell("Could not connect to \(host):\(port): \(failure.reason)")
+                printError("Could not connect to \(host):\(port): \(failure.reason)")
                 guard wasConnected else { return false }
             case .success(let link):
                 reader.restart()
                 switch follow(link, &reader) {
                 case .told: return true
                 case .refused(let why):
-                    tell(why)
+                    printError(why)
                     return false
                 case .broken(let why):
                     wasConnected = true
-                    tell("\(why); going on in a moment")
+                    printError("\(why); going on in a moment")
                 }
             }
             if Self.pause(ms: reader.retryMs ?? Self.retryMs) { return true }
@@ -47,7 +47,7 @@ struct Watch {
         var body = BodyReader()
         var isBody = false
         while true {
-            switch link.hear() {
+            switch link.nextReply() {
             case .interrupted: return .told
             case .nothing: continue
             case .closed(let why): return isBody ? .broken(why) : .refused(noAnswer)
@@ -83,7 +83,7 @@ struct Watch {
             if event.name.isEmpty {
                 if let line = text.line(Array(event.data.utf8), time: ChangeText.now) { out(line) }
             } else {
-                tell("\(event.name) \(event.data)")
+                printError("\(event.name) \(event.data)")
             }
         }
     }

@@ -21,7 +21,7 @@ import Invariant
         unsafe state.pointee.pendingStart = 0
         unsafe state.pointee.pendingEnd = count
         if unsafe !state.pointee.hasHead { readHead() }
-        goOn()
+        resumeBody()
     }
 
     /// The reply is complete, also where only the connection's end says so.
@@ -30,7 +30,7 @@ import Invariant
         guard unsafe state.pointee.hasHead else { return reset(NGHTTP2_INTERNAL_ERROR) }
         if unsafe state.pointee.reader.goesToTheEnd {
             unsafe state.pointee.reader.end()
-            goOn()
+            resumeBody()
         } else if unsafe !state.pointee.reader.isDone {
             reset(NGHTTP2_INTERNAL_ERROR)
         }
@@ -72,7 +72,7 @@ import Invariant
     }
 
     /// Tells nghttp2 that there may be more of the body, or that it has ended.
-    private func goOn() {
+    private func resumeBody() {
         if unsafe state.pointee.isDeferred {
             unsafe state.pointee.isDeferred = false
             unsafe nghttp2_session_resume_data(session, state.pointee.id)

@@ -51,8 +51,8 @@ public struct ForwardedAddress: ~Copyable {
         forwarded = Walk(address: peer, isOpen: isOpen)
     }
 
-    /// One `X-Forwarded-For` line. A request's lines are heard from the last to the first.
-    public mutating func hear(xForwardedFor value: RawSpan, trusted: borrowing TrustedProxies) {
+    /// One `X-Forwarded-For` line. A request's lines are read from the last to the first.
+    public mutating func read(xForwardedFor value: RawSpan, trusted: borrowing TrustedProxies) {
         plain.heard = true
         var end = value.byteCount
         while plain.isOpen, end >= 0 {
@@ -64,7 +64,7 @@ public struct ForwardedAddress: ~Copyable {
     }
 
     /// One `Forwarded` line, likewise.
-    public mutating func hear(forwarded value: RawSpan, trusted: borrowing TrustedProxies) {
+    public mutating func read(forwarded value: RawSpan, trusted: borrowing TrustedProxies) {
         forwarded.heard = true
         var end = value.byteCount
         while forwarded.isOpen, end >= 0 {

@@ -182,7 +182,7 @@ import Testing
     private func letters(_ events: [(UInt32, UInt32)]) -> String {
         var heard = Heard()
         let letters = events.map { number, settled -> Character in
-            switch heard.hear(number, settled: settled) {
+            switch heard.noteEvent(number, settled: settled) {
             case .new: "n"
             case .overtaken: "v"
             case .outOfOrder: "o"
@@ -212,7 +212,7 @@ import Testing
                 let stamp = Stamp(
                     run: 1, event: number - 1, key: 0, sequence: number, settled: number - 1,
                     sentNs: 1)
-                switch account.hear(stamp, isState: isState, isMeasured: true) {
+                switch account.noteEvent(stamp, isState: isState, isMeasured: true) {
                 case .new: verdicts += "n"
                 case .overtaken: verdicts += "v"
                 case .outOfOrder: verdicts += "o"

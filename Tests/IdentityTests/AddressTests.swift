@@ -9,10 +9,10 @@ private func client(
     let trusted = TrustedProxies(blocks.map { AddressBlock($0)! })!
     var walk = ForwardedAddress(peer: address(peer), trusted: trusted)
     for line in plain.reversed() {
-        walk.hear(xForwardedFor: Array(line.utf8).span.bytes, trusted: trusted)
+        walk.read(xForwardedFor: Array(line.utf8).span.bytes, trusted: trusted)
     }
     for line in forwarded.reversed() {
-        walk.hear(forwarded: Array(line.utf8).span.bytes, trusted: trusted)
+        walk.read(forwarded: Array(line.utf8).span.bytes, trusted: trusted)
     }
     return walk.client
 }

@@ -199,7 +199,7 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
         var ending = WebSocketEnding()
         let pings = [ending.pingIsDue(), ending.pingIsDue(), ending.pingIsDue()]
         #expect(pings == [true, true, false])
-        ending.heard()
+        ending.noteActivity()
         let again = ending.pingIsDue()
         #expect(again)
     }

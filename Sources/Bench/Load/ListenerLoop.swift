@@ -343,7 +343,7 @@ import Synchronization
                 return ended(index)
             }
             if step.bodyCount > 0, unsafe slot.pointee.http.status == subscription.status {
-                unsafe hear(slot, index, buffer + used + step.bodyStart, step.bodyCount, moment)
+                unsafe noteEvent(slot, index, buffer + used + step.bodyStart, step.bodyCount, moment)
             }
             used += step.consumed
         }
@@ -377,7 +377,7 @@ import Synchronization
         }
     }
 
-    private mutating func hear(
+    private mutating func noteEvent(
         _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ bytes: UnsafeMutablePointer<UInt8>,
         _ count: Int, _ moment: Moment
     ) {
@@ -483,7 +483,7 @@ import Synchronization
         let isMeasured = stamp.sentNs >= fromNs && stamp.sentNs < untilNs
         let isState = unsafe slot.pointee.account.awaitsState && message.isInitial
         let newestBefore = unsafe slot.pointee.account.newestEvent
-        let verdict = unsafe slot.pointee.account.hear(
+        let verdict = unsafe slot.pointee.account.noteEvent(
             stamp, isState: isState, isMeasured: isMeasured)
         if isState { unsafe figures.pointee.initial += 1 }
         guard isMeasured || (isState && verdict == .outOfOrder) else { return }

@@ -44,7 +44,7 @@ struct Account {
     /// The server has left out so many.
     mutating func lagged(skipped: UInt32) { excused += skipped }
 
-    mutating func hear(_ stamp: Stamp, isState: Bool, isMeasured: Bool) -> Verdict {
+    mutating func noteEvent(_ stamp: Stamp, isState: Bool, isMeasured: Bool) -> Verdict {
         awaitsState = false
         let highest = heard.highest
         if isState, stamp.sequence <= highest {
@@ -52,7 +52,7 @@ struct Account {
             return stamp.sequence < highest && stamp.sequence <= heard.settled
                 ? .outOfOrder : .state
         }
-        let verdict = heard.hear(stamp.sequence, settled: stamp.settled)
+        let verdict = heard.noteEvent(stamp.sequence, settled: stamp.settled)
         if stamp.sequence > highest { newestEvent = stamp.event &+ 1 }
         if isState {
             // It stands for the events up to it, itself among them.

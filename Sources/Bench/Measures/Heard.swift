@@ -19,7 +19,7 @@ struct Heard {
     private(set) var settled: UInt32 = 0
 
     /// An event older than the window can't be told from a duplicate, and is taken for late.
-    mutating func hear(_ sequence: UInt32, settled before: UInt32) -> Verdict {
+    mutating func noteEvent(_ sequence: UInt32, settled before: UInt32) -> Verdict {
         let isLate = sequence <= settled
         settled = max(settled, before)
         if sequence > highest {

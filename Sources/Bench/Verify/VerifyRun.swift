@@ -25,15 +25,15 @@ struct VerifyRun {
         verdicts.conditions = [
             "\(Promise.records) records of \(Self.valueBytes) B of words", "node \(node.host)",
         ]
-        say("starting the node")
+        printProgress("starting the node")
         _ = try node.start()
         let token = try SignIn.token(
             user: "verify", secret: secret, peer: node.peer, host: node.host)
-        say("loading \(Promise.records) records")
+        printProgress("loading \(Promise.records) records")
         try load(node, token)
         for promise in Promise.table where isWanted(promise) {
             guard !Interrupt.hasCome else { throw RunError("interrupted") }
-            say(promise.name)
+            printProgress(promise.name)
             do throws(RunError) {
                 verdicts.lines.append(try measure(promise, &node, token: token, secret: secret))
             } catch {
@@ -53,7 +53,7 @@ struct VerifyRun {
         settings.only.isEmpty || settings.only.contains(promise.name)
     }
 
-    private func say(_ text: String) {
+    private func printProgress(_ text: String) {
         if !settings.isQuiet { Output.error("verify: \(text)\n") }
     }
 

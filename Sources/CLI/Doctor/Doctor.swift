@@ -29,17 +29,17 @@ enum Doctor {
             } else if address == nil, let read = WebAddress(word) {
                 address = read
             } else {
-                Program.tell(usage)
+                Program.printError(usage)
                 return 64
             }
         }
         guard let address else {
-            Program.tell(usage)
+            Program.printError(usage)
             return 64
         }
         switch watch(address, seconds: seconds, checksNames: checksNames) {
         case .failure(let failure):
-            Program.tell("\(address.authority): \(failure.reason)")
+            Program.printError("\(address.authority): \(failure.reason)")
             return 1
         case .success(let seen):
             Files.write(1, Array(Diagnosis.text(seen).utf8))
@@ -67,12 +67,12 @@ enum Doctor {
         guard link.send(Array(request.utf8)) else {
             return .failure(LinkFailure("the connection was closed before the request was sent"))
         }
-        Program.tell("Watching \(address.authority)\(address.target) for \(seconds) s.")
+        Program.printError("Watching \(address.authority)\(address.target) for \(seconds) s.")
         var observer = ReplyObserver()
         while true {
             let leftMs = startMs + 1000 * seconds - nowMs()
             guard leftMs > 0 else { break }
-            let heard = link.hear(withinMs: Int32(clamping: leftMs))
+            let heard = link.nextReply(withinMs: Int32(clamping: leftMs))
             let atMs = nowMs() - startMs
             switch heard {
             case .bytes(let bytes):

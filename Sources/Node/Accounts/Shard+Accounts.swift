@@ -176,9 +176,9 @@ extension Shard {
         for line in lines.reversed() {
             let value = request.slice(line.value)
             if line.isPlain {
-                walk.hear(xForwardedFor: value, trusted: accounts.trustedProxies)
+                walk.read(xForwardedFor: value, trusted: accounts.trustedProxies)
             } else {
-                walk.hear(forwarded: value, trusted: accounts.trustedProxies)
+                walk.read(forwarded: value, trusted: accounts.trustedProxies)
             }
         }
         return walk.client

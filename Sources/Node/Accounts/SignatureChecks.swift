@@ -163,16 +163,16 @@ extension Shard {
             accounts.authenticator.add(
                 unsafe place.pointee.token, isSigned: unsafe place.pointee.isSigned,
                 keysSeen: unsafe place.pointee.keysSeen)
-            goOn(unsafe place.pointee.line, isChecked: true)
+            resumeAfterSignature(unsafe place.pointee.line, isChecked: true)
             unsafe SignatureJob.free(place)
             count += 1
             guard let one = unsafe following else { break }
             unsafe next = unsafe one
         }
-        for line in unsafe checks.pointee.end(count) { goOn(line, isChecked: false) }
+        for line in unsafe checks.pointee.end(count) { resumeAfterSignature(line, isChecked: false) }
     }
 
-    private mutating func goOn(_ number: UInt32, isChecked: Bool) {
+    private mutating func resumeAfterSignature(_ number: UInt32, isChecked: Bool) {
         let line = transport.line(number)
         guard line.state == .open, line.flags.contains(.awaitsSignature) else { return }
         line.flags.remove(.awaitsSignature)

@@ -42,7 +42,7 @@ final class TokenKeys: Sendable {
             queuedJobsMax: SignatureChecks.inFlightMax * Slot.shardsMax)
         let made = TokenKeys(source, keys, try Waker.make(), worker, log, ends)
         log.info("token keys", ("source", source), ("count", keys.count))
-        _ = try Thread.start(name: "token-keys") { made.goOn() }
+        _ = try Thread.start(name: "token-keys") { made.reloadPeriodically() }
         return made
     }
 
@@ -65,7 +65,7 @@ final class TokenKeys: Sendable {
         if !isWanted.exchange(true, ordering: .relaxed) { waker.wake() }
     }
 
-    private func goOn() {
+    private func reloadPeriodically() {
         var lastMs = Clock.monotonicMs()
         while true {
             var wait = pollfd(fd: waker.descriptor, events: Int16(POLLIN), revents: 0)

@@ -144,7 +144,7 @@ extension Shard {
             return 0
         }
         line.turnRequests &-= 1
-        unsafe session.pointee.ending.heard()
+        unsafe session.pointee.ending.noteActivity()
         unsafe session.pointee.beatMs = turn.nowMs + settings.heartbeatMs
         switch step {
         case .needMore: return 0

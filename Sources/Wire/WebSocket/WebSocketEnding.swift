@@ -49,7 +49,7 @@ public struct WebSocketEnding: Equatable, Sendable, BitwiseCopyable {
     }
 
     /// Anything came from the peer, so it lives.
-    public mutating func heard() { unanswered = 0 }
+    public mutating func noteActivity() { unanswered = 0 }
 
     /// A heartbeat is due. True: send a ping; false: the last ones were not answered.
     public mutating func pingIsDue() -> Bool {

@@ -130,7 +130,7 @@ extension Shard {
             promised += 1
             if client.isCalled { continue }
             unsafe resp.pointee.waiting.call(number)
-            tell(.call, client.ticket, [], to: client.asker)
+            sendWaitNotice(.call, client.ticket, [], to: client.asker)
         }
     }
 
@@ -174,7 +174,7 @@ extension Shard {
     // MARK: Between shards
 
     /// A word between a client's shard and one of its keys; nobody waits for a reply.
-    private mutating func tell(
+    private mutating func sendWaitNotice(
         _ step: PartStep, _ ticket: UInt64, _ keys: [[UInt8]], to target: Int
     ) {
         guard let facts = unsafe Self.facts(.unwatch, resp) else { return }
@@ -293,7 +293,7 @@ extension Shard {
 
     /// A client has its reply, or is gone: nobody need call it.
     mutating func leaveLines(_ ticket: UInt64, _ shards: [Int]) {
-        for shard in shards { tell(.leave, ticket, [], to: shard) }
+        for shard in shards { sendWaitNotice(.leave, ticket, [], to: shard) }
     }
 
     /// Once a turn: those that were called try again, and those whose time is over hear of it.
@@ -369,7 +369,7 @@ extension Shard {
         let target = unsafe mail.pending.places[Int(line.lastPending)].waitsOn
         let ticket = mail.pending.ticket(line.lastPending)
         if target > 0 {
-            tell(.leave, ticket, how == .error ? [Array("error".utf8)] : [], to: Int(target) - 1)
+            sendWaitNotice(.leave, ticket, how == .error ? [Array("error".utf8)] : [], to: Int(target) - 1)
             return true
         }
         let resp = unsafe resp
@@ -389,7 +389,7 @@ extension Shard {
     mutating func forgetWaiting(_ place: UInt32) {
         let target = unsafe mail.pending.places[Int(place)].waitsOn
         let ticket = mail.pending.ticket(place)
-        if target > 0 { return tell(.leave, ticket, [], to: Int(target) - 1) }
+        if target > 0 { return sendWaitNotice(.leave, ticket, [], to: Int(target) - 1) }
         let resp = unsafe resp
         guard let parked = unsafe resp.pointee.parked.removeValue(forKey: ticket) else { return }
         countWaiting(-1)
