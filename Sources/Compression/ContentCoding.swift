@@ -16,8 +16,8 @@ public enum ContentCoding: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     /// The coding for a client that has sent this `Accept-Encoding`. What can't be understood is passed
     /// over.
     ///
-    /// Never zstd: a reply in pieces is several frames, and httpx 0.29 fails where one ends with the bytes
-    /// that it has just received.
+    /// zstd only if the client prefers it to gzip: a reply in pieces is several frames, and some
+    /// clients that offer both read only the first (docs/decisions/0023).
     public static func preferred(by field: UnsafeRawBufferPointer) -> ContentCoding {
         var weights = Weights()
         var at = 0
@@ -29,6 +29,7 @@ public enum ContentCoding: UInt8, Sendable, BitwiseCopyable, CaseIterable {
         }
         let gzip = weights.gzip ?? weights.others ?? 0
         let plain = weights.identity ?? 0
+        if let zstd = weights.zstd, zstd > gzip, zstd >= plain { return .zstd }
         return gzip > 0 && gzip >= plain ? .gzip : .identity
     }
 }
@@ -37,6 +38,7 @@ public enum ContentCoding: UInt8, Sendable, BitwiseCopyable, CaseIterable {
 private struct Weights {
     var identity: Int?
     var gzip: Int?
+    var zstd: Int?
     var others: Int?
 
     mutating func take(_ element: UnsafeRawBufferPointer) {
@@ -58,6 +60,8 @@ private struct Weights {
         else { return }
         if unsafe Self.isNamed(name, "gzip") || Self.isNamed(name, "x-gzip") {
             gzip = weight
+        } else if unsafe Self.isNamed(name, "zstd") {
+            zstd = weight
         } else if unsafe Self.isNamed(name, "identity") {
             identity = weight
         } else if unsafe Self.isNamed(name, "*") {

@@ -32,7 +32,7 @@ public enum HTTPPage {
             listed here is refused by name, never ignored. `HEAD` answers as `GET` does, without the body;
             `OPTIONS` says in `Allow` what a path takes.
 
-            Lists, and records from 16 KiB on, are compressed for clients that send `Accept-Encoding: gzip`, if
+            Lists, and records from 16 KiB on, are compressed for clients that send `Accept-Encoding: gzip` or `zstd`, if
             everybody may read them. What only some may read is sent as it is: its compressed length would tell others about it.
 
             | | |

@@ -4,9 +4,9 @@ import Testing
 
 @Suite("Compression of replies") struct CompressionTests {
     @Test(arguments: [
-        ("gzip", ContentCoding.gzip), ("gzip, deflate", .gzip), ("zstd", .identity),
+        ("gzip", ContentCoding.gzip), ("gzip, deflate", .gzip), ("zstd", .zstd),
         ("gzip, deflate, br, zstd", .gzip), ("GZIP;Q=0.5", .gzip), ("x-gzip", .gzip),
-        ("*", .gzip), ("*, gzip;q=0", .identity), ("gzip;q=0.1, zstd;q=0.9", .gzip),
+        ("*", .gzip), ("*, gzip;q=0", .identity), ("gzip;q=0.1, zstd;q=0.9", .zstd),
         ("gzip;q=0, zstd;q=0.000", .identity), ("", .identity), ("br", .identity),
         ("identity", .identity), ("identity, gzip;q=0.5", .identity),
         (",, gzip ; q=1.000 ,", .gzip),
