@@ -117,8 +117,9 @@ let package = Package(
         .executableTarget(
             name: "needletail-cli", dependencies: ["CLI", "CGlibc"], swiftSettings: strict),
         .target(
-            name: "Bench", dependencies: ["Machine", "CMachine"], exclude: ["Load/README.md"],
-            swiftSettings: strict),
+            name: "Bench", dependencies: ["Machine", "CMachine", "COpenSSL"], exclude: ["Load/README.md"],
+            swiftSettings: strict,
+            linkerSettings: [.linkedLibrary(":libssl.a"), .linkedLibrary(":libcrypto.a")]),
         .executableTarget(
             name: "needletail-bench", dependencies: ["Bench"], swiftSettings: strict),
         .executableTarget(

@@ -44,6 +44,7 @@ struct RequestRun {
     func plan(thread: Int) -> LoadPlan {
         var plan = LoadPlan()
         plan.language = settings.command == .resp ? .resp : .http
+        plan.usesTLS = settings.usesTLS
         plan.thread = thread
         plan.threads = settings.threads
         plan.connections = Self.share(settings.connections, thread, settings.threads)
@@ -160,6 +161,7 @@ struct RequestRun {
             } ?? "closed loop",
             "\(settings.connections) connections", "\(settings.threads) threads", maker.name,
         ]
+        if settings.usesTLS { words.append("TLS") }
         if settings.pipeline > 1 { words.append("pipeline \(settings.pipeline)") }
         if settings.command == .resp { words.append(settings.respCommand.rawValue) }
         if settings.path == nil, settings.respCommand != .ping {

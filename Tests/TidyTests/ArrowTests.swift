@@ -24,7 +24,7 @@ private let arrows: [String: Set<String>] = [
     "needletail": ["Node", "Options", "Glibc"],
     "CLI": ["Wire", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],
-    "Bench": ["Machine", "CMachine", "Glibc", "Synchronization"],
+    "Bench": ["Machine", "COpenSSL", "CMachine", "Glibc", "Synchronization"],
     "needletail-bench": ["Bench", "Glibc"],
     "Simulation": ["Keyspace", "Journal", "Cluster", "Glibc"],
 ]

@@ -3,6 +3,7 @@ struct LoadPlan: Sendable {
     enum Language: Sendable { case http, resp }
 
     var language = Language.http
+    var usesTLS = false
     var thread = 0
     var threads = 1
     /// This thread's own.

@@ -40,6 +40,7 @@ import Synchronization
     private let plan: LoadPlan
     private let peer: Peer
     private let driver: Driver
+    private let secure: SecureConnections?
     /// Copied to a local before anything is added to it: ThreadSanitizer's build breaks otherwise.
     private let figures: UnsafeMutablePointer<ThreadFigures>
     private let control: UnsafeMutablePointer<RunControl>
@@ -84,7 +85,8 @@ import Synchronization
         write: consuming RequestTemplate, events: EventLog?,
         figures: UnsafeMutablePointer<ThreadFigures>, control: UnsafeMutablePointer<RunControl>
     ) throws(SystemError) -> RequestLoop {
-        let outBytes = plan.pipeline * max(read.count, write.count)
+        let batchBytes = plan.pipeline * max(read.count, write.count)
+        let outBytes = plan.usesTLS ? SecureConnections.room(for: batchBytes) : batchBytes
         let slotPages = try Pages(byteCount: plan.connections * MemoryLayout<Slot>.stride)
         let pendingPages = try Pages(
             byteCount: plan.connections * plan.pipeline * MemoryLayout<Pending>.stride)
@@ -108,6 +110,7 @@ import Synchronization
         self.plan = plan
         self.peer = peer
         self.driver = driver
+        secure = plan.usesTLS ? SecureConnections(count: plan.connections) : nil
         unsafe self.figures = unsafe figures
         unsafe self.control = unsafe control
         self.events = events
@@ -272,7 +275,14 @@ import Synchronization
         let slot = unsafe slots + Int(completion.index)
         let bytes = unsafe UnsafePointer(driver.bytes(ofBuffer: completion.buffer))
         let count = Int(completion.result)
-        if unsafe slot.pointee.state == .open {
+        if let secure {
+            unsafe secure.receive(completion.index, bytes, count: count)
+            while unsafe slot.pointee.state == .open,
+                let plain = unsafe secure.decrypt(completion.index)
+            {
+                unsafe take(slot, completion.index, plain.bytes, plain.count)
+            }
+        } else if unsafe slot.pointee.state == .open {
             unsafe take(slot, completion.index, bytes, count)
         }
         driver.recycle(completion.buffer)
@@ -416,7 +426,7 @@ import Synchronization
         unsafe slot.pointee.owed = Int32(count)
         unsafe slot.pointee.next = 0
         unsafe slot.pointee.sentNs = nowNs
-        let bytes: UnsafeMutablePointer<UInt8>
+        var bytes: UnsafeMutablePointer<UInt8>
         var byteCount = 0
         if let constant = unsafe constant {
             unsafe bytes = unsafe constant
@@ -426,6 +436,11 @@ import Synchronization
         } else {
             unsafe bytes = unsafe out + Int(index) * outBytes
             unsafe byteCount = render(index, count, to: bytes)
+        }
+        if let secure {
+            let target = unsafe out + Int(index) * outBytes
+            byteCount = unsafe secure.encrypt(index, bytes, count: byteCount, into: target)
+            unsafe bytes = unsafe target
         }
         if unsafe !driver.send(index, UnsafePointer(bytes), count: byteCount) {
             unsafe slot.pointee.isSending = true
@@ -464,6 +479,7 @@ import Synchronization
         let fd: Int32
         do throws(SystemError) {
             fd = try peer.connect(number: plan.thread * plan.connections + Int(index))
+            try secure?.shakeHands(index, fd: fd)
         } catch {
             unsafe figures.pointee.connectFailures += 1
             throw error

@@ -108,6 +108,12 @@ enum Invocation {
                     : "--writers: \(settings.writers) is more than the connections they share")
         }
         let isLive = settings.command == .push || settings.command == .hold
+        if settings.usesTLS, isLive || settings.command == .verify {
+            throw UsageError("--tls: is for get, put, mixed and resp")
+        }
+        if settings.usesTLS, settings.user != nil {
+            throw UsageError("--tls: --user logs in without TLS; give a token with --header")
+        }
         if isLive, !given.contains("sources"), settings.host.hasPrefix("127.") {
             settings.sources = max(1, (settings.listeners + 9_999) / 10_000)
         }

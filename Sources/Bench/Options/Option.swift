@@ -258,6 +258,9 @@ struct Option: Sendable {
             "How requests are sent. Listeners always use epoll, which hands on the kernel's "
                 + "receive times. Default: auto, io_uring where it works."
         ) { $1.driver = $0 },
+        flag("tls", .how, "Sends requests over TLS. The certificate is not checked.") {
+            $0.usesTLS = true
+        },
         number(
             "sources", .how, 1...65_000,
             "Source addresses of 127.0.0.0/8 to connect from; one has some 28000 ports. Default: "

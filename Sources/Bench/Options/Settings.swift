@@ -52,6 +52,7 @@ struct Settings: Sendable {
 
     // How.
     var driver = DriverChoice.auto
+    var usesTLS = false
     var sources = 1
     var cpus: [Int] = []
     var headers: [String] = []

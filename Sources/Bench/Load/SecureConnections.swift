@@ -1,0 +1,71 @@
+import COpenSSL
+import Glibc
+import Machine
+
+/// TLS for the connections of one `RequestLoop`. The handshake blocks, as the connect before it
+/// does. After it the driver moves the bytes. The server's certificate is not checked.
+@safe final class SecureConnections {
+    /// The most that one TLS record carries.
+    private static let recordBytesMax = 16 * 1024
+    private static let handshakeTimeoutSeconds = 5
+
+    private let context = unsafe SSL_CTX_new(TLS_client_method())
+    private let sessions: UnsafeMutableBufferPointer<OpaquePointer?>
+    private let plain = UnsafeMutablePointer<UInt8>.allocate(capacity: recordBytesMax)
+
+    init(count: Int) {
+        unsafe sessions = .allocate(capacity: count)
+        unsafe sessions.initialize(repeating: nil)
+    }
+
+    deinit {
+        for index in 0..<sessions.count { unsafe SSL_free(sessions[index]) }
+        unsafe sessions.deallocate()
+        unsafe plain.deallocate()
+        unsafe SSL_CTX_free(context)
+    }
+
+    /// The room that this many bytes need once they are encrypted.
+    static func room(for count: Int) -> Int { count + (count / recordBytesMax + 2) * 64 }
+
+    /// Closes the socket if the handshake fails.
+    func shakeHands(_ index: UInt32, fd: Int32) throws(SystemError) {
+        unsafe SSL_free(sessions[Int(index)])
+        let session = unsafe SSL_new(context)
+        unsafe sessions[Int(index)] = unsafe session
+        var limit = timeval(tv_sec: Self.handshakeTimeoutSeconds, tv_usec: 0)
+        unsafe setsockopt(
+            fd, SOL_SOCKET, SO_RCVTIMEO, &limit, socklen_t(MemoryLayout<timeval>.size))
+        unsafe SSL_set_fd(session, fd)
+        repeat {
+            errno = 0
+            if unsafe SSL_connect(session) == 1 {
+                return unsafe SSL_set_bio(session, BIO_new(BIO_s_mem()), BIO_new(BIO_s_mem()))
+            }
+        } while errno == EINTR
+        close(fd)
+        throw SystemError("TLS handshake", EPROTO, hint: "has the server a certificate?")
+    }
+
+    /// Returns how many bytes are to be sent. `target` may be `bytes`, and has `room(for: count)`.
+    func encrypt(
+        _ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int,
+        into target: UnsafeMutablePointer<UInt8>
+    ) -> Int {
+        let session = unsafe sessions[Int(index)]
+        unsafe SSL_write(session, bytes, Int32(count))
+        let room = Int32(Self.room(for: count))
+        return max(0, Int(unsafe BIO_read(SSL_get_wbio(session), target, room)))
+    }
+
+    func receive(_ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int) {
+        unsafe BIO_write(SSL_get_rbio(sessions[Int(index)]), bytes, Int32(count))
+    }
+
+    /// The next whole record of what was received. It is valid until the next call.
+    func decrypt(_ index: UInt32) -> (bytes: UnsafePointer<UInt8>, count: Int)? {
+        let count = unsafe SSL_read(sessions[Int(index)], plain, Int32(Self.recordBytesMax))
+        guard count > 0 else { return nil }
+        return unsafe (UnsafePointer(plain), Int(count))
+    }
+}
