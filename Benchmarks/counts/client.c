@@ -11,6 +11,7 @@
 // What is asked for is one path, or real keys: `get` and `put` of records chosen at random among
 // 100,000 of 10-byte keys and 348-byte JSON values, which are loaded first where they are missing. The
 // token for writing comes in the environment, as TOKEN; with `getauth` it is sent with a GET too.
+// `getruled` is `getauth` while the table has the rule `owner`.
 // `respget` and `respset` do the same as a Redis client does.
 
 #define _GNU_SOURCE
@@ -235,24 +236,28 @@ static void ask(long port, const char *request, size_t count, char *text) {
     close(fd);
 }
 
-/// Waits until the node has loaded.
-///
 /// Valgrind runs one thread at a time, and does not know that waiting on a ring is waiting: while the
-/// shard sleeps, the thread that loads stands still. So the shard is kept awake.
-static void wait_until_ready(long port) {
-    static const char ready[] = "GET /ready HTTP/1.1\r\nHost: t\r\nConnection: close\r\n\r\n";
+/// shard sleeps, all other threads stand still. So the shard is kept awake for a while.
+static void keep_awake(long port) {
     static const char health[] = "GET /health HTTP/1.1\r\nHost: t\r\n\r\n";
     enum { together = 100 };
     char text[request_bytes_max + 1], many[sizeof health * together];
     for (int i = 0; i < together; i++) memcpy(many + i * (sizeof health - 1), health, sizeof health);
+    int fd = open_connection(port);
+    for (int i = 0; i < together; i++) send_all(fd, many, (sizeof health - 1) * together);
+    shutdown(fd, SHUT_WR);
+    while (recv(fd, text, request_bytes_max, 0) > 0) {}
+    close(fd);
+}
+
+/// Waits until the node has loaded.
+static void wait_until_ready(long port) {
+    static const char ready[] = "GET /ready HTTP/1.1\r\nHost: t\r\nConnection: close\r\n\r\n";
+    char text[request_bytes_max + 1];
     for (;;) {
         ask(port, ready, sizeof ready - 1, text);
         if (strncmp(text, "HTTP/1.1 200 ", 13) == 0) return;
-        int fd = open_connection(port);
-        for (int i = 0; i < together; i++) send_all(fd, many, (sizeof health - 1) * together);
-        shutdown(fd, SHUT_WR);
-        while (recv(fd, text, request_bytes_max, 0) > 0) {}
-        close(fd);
+        keep_awake(port);
     }
 }
 
@@ -270,6 +275,19 @@ static void print_token(long port) {
     char *end = start ? strchr(start + 9, '"') : NULL;
     if (!end) fail("no token: %.80s", text);
     printf("%.*s\n", (int)(end - start - 9), start + 9);
+}
+
+/// A rule is synced before it is acknowledged, and a worker does that.
+static void set_read_rule(long port, const char *rule) {
+    char text[request_bytes_max + 1], request[request_bytes_max];
+    int bytes = snprintf(request, sizeof request,
+        "PUT /counts HTTP/1.1\r\nHost: t\r\nAuthorization: Bearer %s\r\n"
+        "Content-Length: %zu\r\n\r\n{\"read\":\"%s\"}", getenv("TOKEN"), strlen(rule) + 11, rule);
+    int fd = open_connection(port);
+    send_all(fd, request, (size_t)bytes);
+    while (recv(fd, text, request_bytes_max, MSG_DONTWAIT) < 0) keep_awake(port);
+    if (strncmp(text, "HTTP/1.1 200 ", 13) != 0) fail("the rule is refused: %.60s", text);
+    close(fd);
 }
 
 static void run_rounds(long rounds) {
@@ -302,7 +320,7 @@ int main(int count, char **arguments) {
         return 0;
     }
     if (count != 9) {
-        fputs("usage: client PORT PATH|get|getauth|put|respget|respset CONNECTIONS DEPTH WARM_ROUNDS ROUNDS BEFORE AFTER\n"
+        fputs("usage: client PORT PATH|get|getauth|getruled|put|respget|respset CONNECTIONS DEPTH WARM_ROUNDS ROUNDS BEFORE AFTER\n"
               "       client PORT token\n", stderr);
         return 64;
     }
@@ -319,8 +337,9 @@ int main(int count, char **arguments) {
     dice += (unsigned long long)depth;
 
     const char *what = arguments[2];
+    int is_ruled = !strcmp(what, "getruled");
     if (!strcmp(what, "get")) asked = about_a_key("GET", port, 0, 0);
-    else if (!strcmp(what, "getauth")) asked = about_a_key("GET", port, 1, 0);
+    else if (!strcmp(what, "getauth") || is_ruled) asked = about_a_key("GET", port, 1, 0);
     else if (!strcmp(what, "put")) asked = about_a_key("PUT", port, 1, 1);
     else if (!strncmp(what, "resp", 4)) {
         speaks_resp = 1;
@@ -337,6 +356,7 @@ int main(int count, char **arguments) {
     fill_batch();
     for (long i = 0; i < connections; i++) sockets[i] = open_connection(port);
     if (asked.key_place) load_records(sockets[0], port);
+    if (is_ruled) set_read_rule(port, "owner");
     send_all(sockets[0], batch, asked.bytes);
     learn_reply(sockets[0]);
     replies = malloc(reply_bytes * (size_t)depth);
@@ -346,5 +366,6 @@ int main(int count, char **arguments) {
     command(arguments[7]);
     run_rounds(rounds);
     command(arguments[8]);
+    if (is_ruled) set_read_rule(port, "public");
     return 0;
 }
