@@ -194,7 +194,7 @@ let package = Package(
         .testTarget(
             name: "ServerTests",
             dependencies: [
-                "TestClient", "Wire", "COpenSSL", "CNghttp2", "needletail", "leash",
+                "TestClient", "Wire", "Node", "COpenSSL", "CNghttp2", "needletail", "leash",
             ],
             exclude: ["README.md"],
             swiftSettings: testing),
