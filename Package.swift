@@ -78,17 +78,20 @@ let package = Package(
             name: "Simulation", dependencies: ["Journal", "Keyspace", "Cluster"],
             exclude: ["README.md"], swiftSettings: strict),
         .target(
-            name: "Identity", dependencies: ["Invariant", "COpenSSL", "Wire"], exclude: ["README.md"],
+            name: "Identity", dependencies: ["Invariant", "COpenSSL", "Wire"],
+            exclude: ["README.md"],
             swiftSettings: small, linkerSettings: [.linkedLibrary(":libcrypto.a")]),
         .target(
-            name: "TLS", dependencies: ["Invariant", "COpenSSL"], exclude: ["README.md"], swiftSettings: small,
+            name: "TLS", dependencies: ["Invariant", "COpenSSL"], exclude: ["README.md"],
+            swiftSettings: small,
             // In this order: the one needs the other.
             linkerSettings: [.linkedLibrary(":libssl.a"), .linkedLibrary(":libcrypto.a")]),
         .target(
             name: "HTTP2", dependencies: ["Invariant", "CNghttp2"], exclude: ["README.md"],
             swiftSettings: strict, linkerSettings: [.linkedLibrary(":libnghttp2.a")]),
         .target(
-            name: "Compression", dependencies: ["Invariant", "CZlib", "CZstd"], exclude: ["README.md"],
+            name: "Compression", dependencies: ["Invariant", "CZlib", "CZstd"],
+            exclude: ["README.md"],
             swiftSettings: strict,
             linkerSettings: [.linkedLibrary(":libz.a"), .linkedLibrary(":libzstd.a")]),
         .target(name: "Options", exclude: ["README.md"], swiftSettings: small),
@@ -117,7 +120,8 @@ let package = Package(
         .executableTarget(
             name: "needletail-cli", dependencies: ["CLI", "CGlibc"], swiftSettings: strict),
         .target(
-            name: "Bench", dependencies: ["Machine", "CMachine", "COpenSSL"], exclude: ["Load/README.md"],
+            name: "Bench", dependencies: ["Machine", "CMachine", "COpenSSL"],
+            exclude: ["Load/README.md"],
             swiftSettings: strict,
             linkerSettings: [.linkedLibrary(":libssl.a"), .linkedLibrary(":libcrypto.a")]),
         .executableTarget(

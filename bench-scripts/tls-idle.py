@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""tls-idle.py PID PORT COUNT: opens so many live streams over TLS, and says what each costs the process and the kernel, and how
+"""tls-idle.py PID PORT COUNT [nchan]: opens so many live streams over TLS, and says what each costs the process and the kernel, and how
 long one write takes to reach the last of them, over TLS and in the clear."""
 import os, re, resource, select, socket, ssl, sys, time
 
-pid, port, count = map(int, sys.argv[1:])
+pid, port, count = map(int, sys.argv[1:4])
+is_nchan = sys.argv[4:] == ["nchan"]
 resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 context = ssl.create_default_context()
 context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -21,8 +22,8 @@ def slab():
 def listen(secure):
     raw = socket.create_connection(("127.0.0.1", port))
     line = context.wrap_socket(raw) if secure else raw
-    line.sendall(b"GET /subscribe?topic=default/idle HTTP/1.1\r\nHost: a\r\n\r\n")
-    while b"retry" not in line.recv(4096):
+    line.sendall(b"GET /subscribe?topic=default/idle HTTP/1.1\r\nHost: a\r\nAccept: text/event-stream\r\n\r\n")
+    while (b": hi" if is_nchan else b"retry") not in line.recv(4096):
         pass
     line.setblocking(False)
     return line
@@ -52,16 +53,16 @@ def write(lines):
     return 1000 * (last - start)
 
 
-for secure in (False, True):
+for secure in (True,) if is_nchan else (False, True):
     before, kernel = resident(), slab()
     lines = [listen(secure) for _ in range(count)]
     time.sleep(3)
     each = (resident() - before) * 1024 / count
     both = each + (slab() - kernel) * 1024 / count / 2  # Half of the kernel's is the client's.
-    times = sorted(write(lines) for _ in range(5))
-    name = "TLS" if secure else "plain"
-    print(f"{count} idle listeners, {name}: {each / 1024:.1f} KB each in the process, {both / 1024:.1f} KB with the kernel's; "
-          f"one write reaches the last after {times[2]:.0f} ms")
+    name = "nchan over TLS" if is_nchan else "TLS" if secure else "plain"
+    print(f"{count} idle listeners, {name}: {each / 1024:.1f} KB each in the process, {both / 1024:.1f} KB with the kernel's")
+    if not is_nchan:
+        print(f"  one write reaches the last after {sorted(write(lines) for _ in range(5))[2]:.0f} ms")
     for line in lines:
         line.close()
     time.sleep(1)

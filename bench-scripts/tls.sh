@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # bench-scripts/tls.sh [SECONDS]: reads of one record over TLS and over HTTP/2, beside nginx with a constant reply of the same
-# bytes, the same certificate and ciphers; then 5,000 idle listeners over TLS and what they take. The node and nginx have
+# bytes, the same certificate and ciphers; then 5,000 idle listeners over TLS and what they take, beside nchan. The node and nginx have
 # processor 0, the generator (h2load, from Debian's nghttp2-client) processor 1. Each figure is the median of three.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -21,7 +21,8 @@ curl -sf -X PUT -H "Authorization: Bearer $token" -d '{"value":"a value of some 
 reply=$(curl -s http://127.0.0.1:6671/t/key/a)
 
 cat >"$work/nginx.conf" <<END
-worker_processes 1; worker_cpu_affinity 01; pid $work/nginx.pid; error_log $work/nginx.log; daemon on;
+load_module /usr/lib/nginx/modules/ngx_nchan_module.so;
+worker_rlimit_nofile 16384; worker_processes 1; worker_cpu_affinity 01; pid $work/nginx.pid; error_log $work/nginx.log; daemon on;
 events { worker_connections 8192; }
 http {
     access_log off; keepalive_requests 1000000000;
@@ -30,6 +31,7 @@ http {
     server {
         listen 6672; listen 6673 ssl http2;
         location / { default_type application/json; return 200 '$reply'; }
+        location /subscribe { nchan_subscriber eventsource; nchan_channel_id idle; }
     }
 }
 END
@@ -52,5 +54,10 @@ compare "plain, 64 connections" http://127.0.0.1:6671 http://127.0.0.1:6672 --h1
 compare "TLS, 64 connections" https://127.0.0.1:6671 https://127.0.0.1:6673 --h1 -c 64
 compare "HTTP/2, 8 connections, 32 streams" https://127.0.0.1:6671 https://127.0.0.1:6673 -c 8 -m 32
 
+for port in 6671 6673; do
+    taskset -c 1 .build/release/needletail-bench get "127.0.0.1:$port/t/key/a" --tls --duration "$seconds" --quiet
+done
+
 echo
 python3 bench-scripts/tls-idle.py "$node" 6671 5000
+python3 bench-scripts/tls-idle.py "$(pgrep -P "$(cat "$work/nginx.pid")")" 6673 5000 nchan

@@ -1,8 +1,8 @@
-import Invariant
-
 // What a stranger's bytes reach in Identity, under libFuzzer: tokens, their headers and claims
 // (also rightly signed, or no input would ever get past the signature), `Authorization`,
 // forwarding headers, and the forms that come from settings or a store.
+
+import Invariant
 
 @testable import Identity
 

@@ -21,10 +21,10 @@ class Failure(Exception):
 class Node:
     """One run of the binary."""
 
-    def __init__(self, binary, directory, *options, env=None, log=None, shards=None):
+    def __init__(self, binary, directory, *options, env=None, log=None, shards=None, launcher=()):
         self.directory = directory
         self.log_path = log or directory.rstrip("/") + ".log"
-        words = [binary, "127.0.0.1:0", "--dir", directory, *options]
+        words = [*launcher, binary, "127.0.0.1:0", "--dir", directory, *options]
         if shards:
             words += ["--shards", str(shards)]
         self.log_start = os.path.getsize(self.log_path) if os.path.exists(self.log_path) else 0

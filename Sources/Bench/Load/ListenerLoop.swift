@@ -343,7 +343,8 @@ import Synchronization
                 return ended(index)
             }
             if step.bodyCount > 0, unsafe slot.pointee.http.status == subscription.status {
-                unsafe noteEvent(slot, index, buffer + used + step.bodyStart, step.bodyCount, moment)
+                unsafe noteEvent(
+                    slot, index, buffer + used + step.bodyStart, step.bodyCount, moment)
             }
             used += step.consumed
         }

@@ -169,7 +169,9 @@ extension Shard {
             guard let one = unsafe following else { break }
             unsafe next = unsafe one
         }
-        for line in unsafe checks.pointee.end(count) { resumeAfterSignature(line, isChecked: false) }
+        for line in unsafe checks.pointee.end(count) {
+            resumeAfterSignature(line, isChecked: false)
+        }
     }
 
     private mutating func resumeAfterSignature(_ number: UInt32, isChecked: Bool) {

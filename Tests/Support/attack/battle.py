@@ -11,6 +11,7 @@ import ssl
 import subprocess
 import time
 
+import http2_talk
 import http_talk
 import redis_talk
 import socket_talk
@@ -51,6 +52,21 @@ class Cast:
             node.drain()
         finally:
             node.end()
+
+
+def commands_of(node):
+    """The Redis commands that a node says it has."""
+    docs = Peer(node.port, "docs", [])
+    found = []
+
+    def learn():
+        redis = redis_talk.RedisPeer(docs)
+        docs.say(redis_talk.encoded([b"COMMAND", b"DOCS"]) + redis_talk.encoded([b"COMMAND", b"INFO"]))
+        for _ in range(2):
+            found.append((yield from redis.answer()))
+    carry_out(node, [learn()])
+    docs.close()
+    return redis_talk.Commands(*found)
 
 
 class Choice:
@@ -105,17 +121,7 @@ class Battle:
         shutil.copytree(self.cast.directory, self.directory)
         self.start()
         self.honest = Connection(self.node)
-        docs = Peer(self.node.port, "docs", [])
-        found = []
-
-        def learn():
-            redis = redis_talk.RedisPeer(docs)
-            docs.say(redis_talk.encoded([b"COMMAND", b"DOCS"]) + redis_talk.encoded([b"COMMAND", b"INFO"]))
-            for _ in range(2):
-                found.append((yield from redis.answer()))
-        carry_out(self.node, [learn()])
-        docs.close()
-        self.commands = redis_talk.Commands(*found)
+        self.commands = commands_of(self.node)
 
         for number in range(http_talk.MARKS):
             self.put("marks", str(number), number)
@@ -169,7 +175,7 @@ class Battle:
         rng = random.Random(f"{self.seed}/{number}")
         kinds = rng.choices(
             [self.redis, self.unheard, self.http, self.socket, self.stream, self.rude, self.greedy, self.look, self.leave,
-             self.write], [6, 1, 5, 2, 2, 3, 1, 2, 1, 3], k=rng.choice([1, 2, 4, 6]))
+             self.write, self.http2, self.rude_http2], [6, 1, 5, 2, 2, 3, 1, 2, 1, 3, 3, 1], k=rng.choice([1, 2, 4, 6]))
         talks = []
         taken = set()
         # Those of this step are still busy.
@@ -226,6 +232,18 @@ class Battle:
         batch = self.chosen(path, choice, http_talk.requests(rng, [self.cast.mallory]))
         self.note(path, "http: " + "; ".join(http_talk.shown(data) for _, data in batch))
         return http_talk.pipeline(self.peer("http"), batch)
+
+    def http2(self, rng, path, choice, taken):
+        batch = self.chosen(path, choice, http_talk.requests(rng, [self.cast.mallory]))
+        self.note(path, "http/2: " + "; ".join(http_talk.shown(data) for _, data in batch))
+        return http2_talk.streams(self.peer("http/2", application="h2"), batch)
+
+    def rude_http2(self, rng, path, choice, taken):
+        name, data = http2_talk.rude(rng)
+        self.note(path, f"http/2, and then nothing: {name}")
+        peer = self.hold("rude http/2", application="h2")
+        peer.say(data)
+        peer.send_some()
 
     def socket(self, rng, path, choice, taken):
         self.note(path, "operations on /ws")

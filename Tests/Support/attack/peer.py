@@ -27,7 +27,7 @@ class Peer:
     # Set for a battle that is fought over TLS.
     tls = None
 
-    def __init__(self, port, name, secrets, address="127.0.0.2", receive_buffer=None):
+    def __init__(self, port, name, secrets, address="127.0.0.2", receive_buffer=None, application=None):
         self.name = name
         self.secrets = secrets
         self.unsent = bytearray()
@@ -41,6 +41,7 @@ class Peer:
         self.socket.connect(("127.0.0.1", port))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self.tls:
+            self.tls.set_alpn_protocols([application] if application else [])
             self.socket = self.tls.wrap_socket(self.socket)
         self.socket.setblocking(False)
 

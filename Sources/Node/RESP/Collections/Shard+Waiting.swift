@@ -369,7 +369,8 @@ extension Shard {
         let target = unsafe mail.pending.places[Int(line.lastPending)].waitsOn
         let ticket = mail.pending.ticket(line.lastPending)
         if target > 0 {
-            sendWaitNotice(.leave, ticket, how == .error ? [Array("error".utf8)] : [], to: Int(target) - 1)
+            sendWaitNotice(
+                .leave, ticket, how == .error ? [Array("error".utf8)] : [], to: Int(target) - 1)
             return true
         }
         let resp = unsafe resp
