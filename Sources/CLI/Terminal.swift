@@ -17,7 +17,7 @@ struct Terminal {
         raw.c_lflag &= ~tcflag_t(ECHO | ICANON | IEXTEN | ISIG)
         raw.c_iflag &= ~tcflag_t(BRKINT | ICRNL | INPCK | ISTRIP | IXON)
         _ = unsafe tcsetattr(0, TCSADRAIN, &raw)
-        // Pasted text is told from typed text.
+        // Bracketed paste: the terminal marks pasted text.
         Files.write(1, Array("\u{1B}[?2004h".utf8))
     }
 

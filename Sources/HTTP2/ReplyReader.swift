@@ -80,7 +80,7 @@ struct ReplyReader {
         return 0
     }
 
-    /// So many bytes of the payload were taken.
+    /// `count` bytes of the payload were taken.
     mutating func took(_ count: Int) {
         switch place {
         case .length(let left):

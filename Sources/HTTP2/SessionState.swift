@@ -33,7 +33,7 @@ internal import Glibc
     private(set) var unfinishedCount = 0
     var events: [Event] = []
     private var place = 0
-    /// What the event that was handed out last has to give back to the windows.
+    /// The flow-control credit to return for the last event.
     private var lastStream: Int32 = 0
     private var lastFlow = 0
 
@@ -94,7 +94,8 @@ internal import Glibc
         idleFrames = min(Self.idleFramesMax, idleFrames + Int(clamping: earned))
     }
 
-    /// A frame that costs work and brings none: pings, settings, resets, empty data, requests that are none.
+    /// Counts a frame that costs work but carries nothing: a ping, settings, a reset, empty data or
+    /// a malformed request.
     mutating func countIdleFrame() {
         idleFrames -= 1
         if idleFrames < 0 { isHostile = true }

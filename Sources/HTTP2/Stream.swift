@@ -82,7 +82,7 @@ import Invariant
         }
     }
 
-    /// Takes the head off what is to be sent, with what earlier sends brought of it.
+    /// Takes the reply's head from the pending bytes. Earlier sends may have brought part of it.
     private func readHead() {
         while let bytes = unsafe state.pointee.pending, unsafe !state.pointee.hasHead {
             let start = unsafe state.pointee.pendingStart
@@ -203,7 +203,7 @@ import Invariant
 
     /// Its request was whole: the owner learns of the stream.
     var isAnnounced = false
-    /// The stream is no more for nghttp2.
+    /// nghttp2 has closed the stream.
     var isGone = false
     /// The owner has closed it.
     var isReleased = false
@@ -221,7 +221,7 @@ import Invariant
     /// A head that has come in part.
     var head: [UInt8] = []
     var reader = ReplyReader()
-    /// What the owner sends: it belongs to it.
+    /// The bytes being sent. They belong to the stream's owner.
     var pending: UnsafePointer<UInt8>?
     var pendingStart = 0
     var pendingEnd = 0

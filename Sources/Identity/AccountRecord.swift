@@ -1,5 +1,4 @@
-/// An account as it lies in the store: a flat JSON object, so that whoever has to look at one by
-/// hand can read it.
+/// An account as it lies in the store: a flat JSON object, so that an operator can read it.
 ///
 ///     {"id":"…","name":"alice","password":"$scrypt$…","state":"active","created_at":1795236826592}
 ///

@@ -21,9 +21,9 @@ public struct TrustedProxies: Sendable {
 
 /// Finds the client behind trusted proxies from `X-Forwarded-For` or `Forwarded` (RFC 7239).
 ///
-/// Each proxy appends whom it heard from, so the list is read from the right, as long as the one
-/// who speaks is trusted: anything further left a client may have made up. What isn't an address
-/// (`unknown`, an obfuscated name, junk) ends the walk at the last hop that is known.
+/// Each proxy appends its peer's address, so the list is read from the right while the hops are
+/// trusted. A client may have forged anything further left. What isn't an address (`unknown`, an
+/// obfuscated name, junk) ends the walk at the last hop that is known.
 ///
 /// A proxy usually writes one of the two headers and passes the other on as the client sent it. If
 /// both are there and disagree nobody can tell which is the client's invention, so neither is

@@ -73,8 +73,8 @@ public struct AddressBlock: Hashable, Sendable, BitwiseCopyable {
     private let base: IPAddress
     private let mask: IPAddress
 
-    /// nil where the address or the length isn't one, or bits beyond the length are set: that is
-    /// a mistake in a setting that decides whom to trust.
+    /// nil if the address or the prefix length is invalid, or if bits beyond the prefix are set.
+    /// The check is strict because this setting decides whom to trust.
     public init?(_ text: RawSpan) {
         var slash = text.byteCount
         for index in 0..<text.byteCount where text.byte(index) == UInt8(ascii: "/") {

@@ -211,7 +211,8 @@ public struct Logins: ~Copyable {
 
     public func account(named name: UserName) -> Account? { users.account(named: name) }
 
-    /// The name of whoever logs in with an e-mail address; a name of nobody's where no account has it.
+    /// The name of the account with this e-mail address. If there is none, a name that no account
+    /// has.
     public func name(of email: EMailAddress) -> UserName {
         users.account(of: email)?.name ?? UserName(standingFor: email)
     }

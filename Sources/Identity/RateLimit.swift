@@ -1,4 +1,4 @@
-/// So many requests a period, so many of them at once.
+/// How many requests are allowed per period, and how many in one burst.
 public struct RateLimit: Equatable, Sendable, BitwiseCopyable {
     /// Requests a period.
     public let count: UInt64

@@ -5,7 +5,7 @@ internal import COpenSSL
     unsafe OPENSSL_cleanse(memory, count)
 }
 
-/// A password or key on its way to whoever checks it: its own memory, gone when this is.
+/// A password or key that waits to be checked. It owns its memory and frees it.
 @safe public struct Secret: ~Copyable, @unchecked Sendable {
     /// Longer ones are refused before any hashing: PBKDF2 inside scrypt reads all of it.
     public static let bytesMax = 1024

@@ -1,4 +1,4 @@
-/// 128 secret bits that make where a key falls in a table unpredictable to whoever chooses keys.
+/// 128 secret bits, so that an attacker cannot predict where a key falls in a hash table.
 public struct SipKey: Sendable, BitwiseCopyable {
     public let low: UInt64
     public let high: UInt64

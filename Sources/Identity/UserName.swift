@@ -77,8 +77,8 @@ public struct UserName: Hashable, Sendable, BitwiseCopyable {
         return hasher.finish(UInt64(length))
     }
 
-    /// Known to every node without being created: the operator, and whoever speaks RESP without
-    /// AUTH. Were they free, the first visitor could take them and own what others wrote.
+    /// Known to every node without being created: the operator, and RESP clients without AUTH. Were
+    /// they free, the first visitor could take them and own what others wrote.
     public static let admin = UserName("admin")!
     public static let `default` = UserName("default")!
 }

@@ -57,7 +57,7 @@ struct Scratch: ~Copyable {
 
     deinit { unsafe base.deallocate() }
 
-    /// Makes sure of room for so many bytes; what was there is gone.
+    /// Ensures a capacity of `bytes`. The old contents are lost.
     mutating func need(_ bytes: Int) {
         guard bytes > capacity else { return }
         unsafe base.deallocate()

@@ -36,8 +36,8 @@ public struct Epoch: Hashable, Sendable {
     public var node: NodeID
     /// 1, 2, 3… for each start.
     public var number: UInt64
-    /// Random, and never shown outside: it goes into every checksum of the run's logs. Whoever
-    /// stores values can't compose bytes that a recovery would take for a frame.
+    /// Random, and never shown outside: it goes into every checksum of the run's logs. A client
+    /// that stores values can't compose bytes that a recovery would take for a frame.
     public var salt: UInt64
     /// How many shards the run has: the number of logs.
     public var shards: Int

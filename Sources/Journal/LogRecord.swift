@@ -164,8 +164,8 @@ public struct LogRecord {
         unsafe value = record.written
     }
 
-    /// Whether nobody may see the record any more. Whoever loads it keeps its version: as the
-    /// keyspace does it, it becomes a tombstone of the same stamp and the next version.
+    /// Whether nobody may see the record any more. The loader keeps its version: as the keyspace
+    /// does it, it becomes a tombstone of the same stamp and the next version.
     @inlinable
     public func isExpired(at now: Int64) -> Bool {
         (kind == .updated || kind == .spliced) && expiresAt != 0 && expiresAt <= now

@@ -44,7 +44,7 @@ public struct LogWriter: ~Copyable {
 
     public enum Room: Equatable, Sendable {
         case ready
-        /// `allocate` the file to so many bytes, then `grown`; or `failed`.
+        /// `allocate` the file to this many bytes, then `grown`; or `failed`.
         case afterGrowing(Growth)
         /// The write has to be refused.
         case refused
@@ -275,8 +275,8 @@ public struct LogWriter: ~Copyable {
 
     // MARK: Room
 
-    /// Whether records of so many `encodedBytes` in all have their place. Asked before the write
-    /// they come from is carried out.
+    /// Whether the log has room for records whose `encodedBytes` add up to `bytes`. Called before
+    /// the write is carried out.
     public mutating func room(for bytes: Int) -> Room {
         if state.rawValue >= State.writesShort.rawValue { return .refused }
         let need = aligned(bytes) + 2 * Frame.headBytes

@@ -23,7 +23,7 @@ struct WordCoding: ~Copyable {
     /// Rarer words cost more in the list than they save.
     private static let countMin: UInt32 = 4
     private static let placesMax = 1 << 14
-    /// After so many bytes it shows whether this is text at all.
+    /// The size of the sample that decides whether the input is text.
     private static let sampleBytes = 32 << 10
 
     private struct Word {

@@ -1,9 +1,10 @@
 /// Who may see a record, and who may change it.
 ///
 /// This file is the only place that decides it, for every verb of every protocol. A table has two
-/// rules, an asker has a principal, rights, and perhaps a list of topics (`Grants`). The rules and the
-/// asker give a `OwnerSet`: whose records of the table are open to this asker. It is worked out when it is
-/// needed, from the rules as they are at that moment. No session, stream or message keeps one.
+/// rules, an asker has a principal, rights, and perhaps a list of topics (`Grants`). The rules and
+/// the asker give an `OwnerSet`: whose records of the table are open to this asker. It is worked
+/// out when it is needed, from the rules as they are at that moment. No session, stream or message
+/// keeps one.
 
 /// Who asks for a record or changes one. Made when a credential is checked, and sent along with each
 /// command to the shard of the key.
@@ -24,10 +25,11 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
         @inlinable public static var ownerless: Rights { Rights(rawValue: 4) }
         /// May write without a user: a Redis client on this machine.
         @inlinable public static var writesAsNobody: Rights { Rights(rawValue: 8) }
-        /// An API key without the scope `read`, or without `write`. What everybody may read it still reads.
+        /// An API key without the scope `read`, or without `write`. It can still read public
+        /// records.
         @inlinable public static var readsNothing: Rights { Rights(rawValue: 16) }
         @inlinable public static var writesNothing: Rights { Rights(rawValue: 32) }
-        /// The admin's, but not for administration.
+        /// A credential of the admin that may not administer the node.
         @inlinable public static var plain: Rights { Rights(rawValue: 64) }
     }
 
@@ -66,7 +68,7 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
 /// The number of a list of topics. Equal lists have one number.
 public typealias GrantsNumber = UInt32
 
-/// Who may read a table's records. The first one is what a table has that was given none.
+/// Who may read a table's records. The first case is the default.
 public enum ReadRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     /// Everybody, without a token.
     case open
@@ -90,7 +92,7 @@ public enum WriteRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     case admin
 }
 
-/// What a table lets whom do.
+/// A table's rules for reading and writing.
 public struct TableRules: Hashable, Sendable, BitwiseCopyable {
     public var read: ReadRule
     public var write: WriteRule
@@ -104,7 +106,7 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
         self.isReadSet = isReadSet
     }
 
-    /// In a space that belongs to one user, nobody else has any business, whatever the rules of tables are.
+    /// The rules of a user's own space. The rules of tables do not open it to other users.
     public static let ofOwnSpace = TableRules(read: .owner, write: .owner, isReadSet: true)
 
     /// Whose records the asker may see.
@@ -143,7 +145,7 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
             return write == .owner && asker.rights.contains(.writesAsNobody) ? .ownerless : .nothing
         }
         if asker.rights.contains(.writesNothing) { return .nothing }
-        // That everybody may read a record doesn't give it to everybody.
+        // The right to read a record does not include the right to change it.
         let ownerless: OwnerSet = asker.rights.contains(.ownerless) ? .ownerless : .nothing
         let reach: OwnerSet
         switch write {

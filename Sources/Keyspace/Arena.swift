@@ -234,8 +234,8 @@ struct Arena: ~Copyable {
     /// Whether there is memory of large records to give back.
     var holdsDeadLarge: Bool { leavingLarge != 0 }
 
-    /// Gives back at most so many bytes of large records that died. The kernel takes some milliseconds for
-    /// a hundred megabytes, and a shard must not wait for them in one go.
+    /// Gives back at most `budget` bytes of large records that died. The kernel takes some
+    /// milliseconds for a hundred megabytes, and a shard must not wait for them in one go.
     mutating func giveBackLarge(_ budget: Int) {
         var left = budget
         while leavingLarge != 0, left > 0 {
@@ -348,8 +348,8 @@ struct Arena: ~Copyable {
         unsafe Region.giveBack(base + segment << shift, segmentBytes)
     }
 
-    /// The first of so many free segments in a row, opening new ones at the end if need be;
-    /// -1 when the address space is full.
+    /// The first of `run` free segments in a row, opening new ones at the end if need be; -1 when
+    /// the address space is full.
     private mutating func firstFree(run: Int) -> Int {
         var found = 0
         var segment = lowestFree

@@ -26,8 +26,8 @@ extension Keyspace {
         return Reply(.updated, record, position: position)
     }
 
-    /// What cleaning should make room for ahead of a change. A long value grows in its place as a rule,
-    /// and asks again where it can't.
+    /// How many bytes cleaning should free before a change. A long value usually grows in place; if
+    /// it cannot, it asks for room again.
     func roomExpected(_ splice: ListSplice, before: Int) -> Int {
         let inserted = unsafe splice.inserted.count
         return Record.fixedBytes + 32 + Key.bytesMax + inserted

@@ -189,8 +189,8 @@ public struct Reply {
 
 /// Something that happened to a record: what is logged, replicated and told to subscribers.
 ///
-/// Changes are results, not commands: whoever applies one by its stamp, once or twice, comes to
-/// the same record.
+/// Changes are results, not commands: applying one by its stamp, once or twice, gives the same
+/// record.
 @safe
 public struct Change {
     public enum Kind: UInt8, Sendable, BitwiseCopyable {

@@ -104,8 +104,8 @@ struct Index: ~Copyable {
         for line in 0..<Index.linesFetched { unsafe nt_prefetch(start + line &<< 6) }
     }
 
-    /// The record of this hash for which `accept` holds: whoever remembers a record over time
-    /// remembers its hash, since the record itself may move.
+    /// The record of this hash for which `accept` holds. Callers remember a record by its hash,
+    /// since the record itself may move.
     func find(hash: UInt64, where accept: (Record) -> Bool) -> Ref {
         let page = unsafe page(of: hash)
         let pattern = Index.pattern(hash)

@@ -1,9 +1,9 @@
 /// The hash of a table and a key, keyed by a secret seed.
 ///
-/// Whoever can't learn the seed can't choose keys that collide. Each step multiplies two words,
-/// both mixed with secret material, to 128 bits and folds the halves together, so every bit of
-/// the key reaches every bit of the hash. A short key costs about 30 instructions; SipHash-1-3
-/// about four times as many, which would be half of a GET.
+/// Without the seed, an attacker can't choose keys that collide. Each step multiplies two words,
+/// both mixed with secret material, to 128 bits and folds the halves together, so every bit of the
+/// key reaches every bit of the hash. A short key costs about 30 instructions; SipHash-1-3 about
+/// four times as many, which would be half of a GET.
 public struct KeyHash: Sendable, BitwiseCopyable {
     @usableFromInline let secret0: UInt64
     @usableFromInline let secret1: UInt64

@@ -119,7 +119,7 @@ public struct Keyspace: ~Copyable {
     var arrivals = Arrivals(most: 0)
     /// What they will take.
     var promisedBytes = 0
-    /// The age of records is told in these; see `evictOne`.
+    /// The age of records is measured by this counter; see `evictOne`.
     var recency: UInt8 = 0
     var bytesSinceRecency = 0
     let tracksRecency: Bool

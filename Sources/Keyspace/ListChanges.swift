@@ -1,8 +1,8 @@
 import Glibc
 import Invariant
 
-/// A change of a part of a value: at a place, so many bytes are replaced by others. Of a list they are
-/// whole elements.
+/// A change of a part of a value: a range of bytes is replaced by others. Of a list they are whole
+/// elements.
 @safe
 public struct ListSplice {
     public var place: Int
@@ -29,8 +29,8 @@ public struct ListSplice {
     }
 }
 
-/// How the change at a position came about, where it was one of a part of a list: whoever has the
-/// list as it was needs no more than this.
+/// The splice behind the change at a position, if it changed part of a list. It is enough to update
+/// a copy of the old list.
 @safe
 public struct SplicedChange {
     /// The change's position; 0 is none.
@@ -48,8 +48,8 @@ public struct SplicedChange {
 /// Lists are changed in place where that is possible.
 extension Keyspace {
     /// Carries out `command.splice` on the key's list, making one where there is none; a list that
-    /// loses its last element is deleted. The key has no other kind of value: whoever asks has
-    /// looked.
+    /// loses its last element is deleted. The key has no other kind of value: the caller has
+    /// checked.
     mutating func splice(_ command: borrowing Command, at now: Int64) -> Reply {
         let splice = command.splice
         let keyCount = unsafe command.key.bytes.count

@@ -185,7 +185,7 @@ public struct ListForm {
         return (70 - UInt64(length).leadingZeroBitCount) / 7
     }
 
-    /// What an element of so many bytes takes.
+    /// What an element of this many bytes takes.
     @inlinable
     public static func elementBytes(_ length: Int) -> Int { length + 2 * _lengthBytes(length) }
 
@@ -226,7 +226,7 @@ public struct ListForm {
         unsafe target.storeBytes(of: UInt32(used), toByteOffset: 8, as: UInt32.self)
     }
 
-    /// The room a list of so many bytes is written anew with.
+    /// The room a list of this many bytes is written anew with.
     static func spare(_ used: Int) -> Int {
         if used < 64 { return roomMin }
         return used < longFrom ? used / 2 : used

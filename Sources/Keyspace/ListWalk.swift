@@ -15,7 +15,7 @@ public struct ListCursor: BitwiseCopyable, Sendable {
     }
 }
 
-/// Walking over a list, so many elements at a time.
+/// Walking over a list, a limited number of elements at a time.
 extension ListForm {
     public var start: ListCursor { ListCursor(place: 0, index: 0) }
     public var end: ListCursor { ListCursor(place: used, index: count) }
@@ -23,7 +23,7 @@ extension ListForm {
     /// The end of the list from which an element is nearer.
     public func nearerEnd(to index: Int) -> ListCursor { index <= count / 2 ? start : end }
 
-    /// Brings a cursor to an index, or nearer by so many steps. True when it is there.
+    /// Brings a cursor to an index, or nearer by this many steps. True when it is there.
     public func move(_ cursor: inout ListCursor, to index: Int, steps: Int) -> Bool {
         invariant(index >= 0 && index <= count, "an index outside of its list")
         var place = cursor.place

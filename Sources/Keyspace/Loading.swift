@@ -5,7 +5,7 @@ import Invariant
 /// The index begins with the pages it will need, and the records are put in order once, at the end,
 /// instead of each being looked up a place among those that came before.
 extension Keyspace {
-    /// Begins to load about so many records. Until `finishLoading` nothing can be listed.
+    /// Begins to load about `expected` records. Until `finishLoading` nothing can be listed.
     public mutating func beginLoading(expecting expected: Int) {
         guard count == 0, index.count == 0, !isLoading else { return }
         isLoading = true
@@ -19,7 +19,7 @@ extension Keyspace {
         }
         let believed = min(expected, most * Index.splitAt)
         index.expect(believed, &pages)
-        // What the log has beside the snapshot is not known beforehand.
+        // The log may add an unknown number of records to those of the snapshot.
         arrivals = Arrivals(most: min(believed + believed / 4, Arrivals.mostMax))
     }
 

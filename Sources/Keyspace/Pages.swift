@@ -51,7 +51,7 @@ struct Pages: ~Copyable {
     var blocksInUse: Int { cutPages * Pages.blocksPerPage - freeBlockCount }
     var wholePagesInUse: Int { inUse - cutPages }
 
-    /// Whether so many pages can still be taken; asked before a change that must not stop half.
+    /// Whether this many pages can still be taken; asked before a change that must not stop half.
     func canTake(_ pages: Int) -> Bool { pagesMax - used + freeCount >= pages }
 
     @inline(__always)

@@ -73,8 +73,8 @@ extension Keyspace {
     /// moves it; false when that were the last.
     ///
     /// Between two steps anything may change. A record that is there during the whole walk is
-    /// visited at least once; with its stamp, whoever collects the records can take them in any
-    /// order, as often as they come, and play the log on top.
+    /// visited at least once; with its stamp, the caller can take the records in any order, as
+    /// often as they come, and play the log on top.
     public func walk(_ cursor: inout UInt64, _ visit: (Record) -> Void) -> Bool {
         let records = records
         guard isClearing else { return index.walk(&cursor) { visit(records[$0]) } }

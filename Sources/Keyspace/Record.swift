@@ -26,8 +26,8 @@ typealias Ref = UInt32
 
 /// A look at one record where it lies in its shard's arena: one pointer, read in place.
 ///
-/// It is good until the next call that changes the keyspace (a write, `maintain`, a removal):
-/// that call may move records. Whoever needs the bytes longer copies them; replies do, so the
+/// It is good until the next call that changes the keyspace (a write, `maintain`, a removal): that
+/// call may move records. A caller that needs the bytes longer copies them; replies do, so the
 /// arena never has to pin anything.
 ///
 /// ```

@@ -36,11 +36,11 @@ public struct TableInfo: Sendable {
     /// Set by an operator's `PUT /{t}`: such a table exists even with no record in it.
     public var isConfigured = false
     /// Only listeners have named it: it has no record, and its number may be given to another name.
-    /// So whoever looks it up in a copy has to ask where the numbers are handed out.
+    /// So a shard that finds it in its copy must ask the registry.
     public var isAwaited = false
 }
 
-/// The tables a node has heard of: space and name on one side, a number on the other.
+/// The tables a node knows: space and name on one side, a number on the other.
 ///
 /// A table *exists* for a client when it has a live record on any shard or was configured; a
 /// name that was only ever asked about needs no entry here (`number(of:)` doesn't make one).

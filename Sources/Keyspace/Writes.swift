@@ -143,8 +143,8 @@ extension Keyspace {
 
     func refusal(_ command: borrowing Command, _ live: Record?) -> Reply? {
         if command.reach == .nothing { return Reply(.notOwner, live) }
-        // 'Only if absent' is answered before ownership is: whoever loses the race for a key
-        // hears that somebody has it, not that they did something forbidden.
+        // 'Only if absent' is answered before ownership is: the loser of a race for a key gets
+        // 'exists', not 'forbidden'.
         if command.condition == .absent {
             return live == nil ? nil : Reply(.conditionFailed, live)
         }

@@ -85,8 +85,8 @@
     /// Whether a burst has left memory that is not used now.
     public var mayGiveBack: Bool { free.isWarm }
 
-    /// Gives the kernel what was not used since the call before, so many blocks at most. Whether
-    /// there is more of it.
+    /// Returns to the kernel up to `most` blocks that were unused since the last call. True: more
+    /// remain.
     public mutating func giveBack(most: Int) -> Bool {
         free.cool(pages, partBytes: Self.blockBytes, most: most)
     }

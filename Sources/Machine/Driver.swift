@@ -165,8 +165,8 @@ import Glibc
         }
     }
 
-    /// Gives the kernel the memory of buffers that were not used since the call before, so many at
-    /// most. Whether there is more of it.
+    /// Returns to the kernel the memory of up to `most` buffers that were unused since the last
+    /// call. True: more remain.
     public func giveBack(most: Int) -> Bool {
         switch self {
         case .uring(let driver): unsafe driver.pointee.giveBack(most: most)
@@ -184,8 +184,8 @@ import Glibc
     }
 }
 
-/// Ends a driver's `wait` from another thread: an eventfd. It is made before the driver, and by
-/// whoever starts the threads, so that shards know each other's before the first of them runs.
+/// Ends a driver's `wait` from another thread: an eventfd. It is made before the driver, and by the
+/// code that starts the threads, so that shards know each other's before the first of them runs.
 public struct Waker: Sendable {
     let fd: Int32
 

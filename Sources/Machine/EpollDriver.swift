@@ -248,7 +248,7 @@ import Glibc
             Int32(MSG_DONTWAIT))
         if count > 0 {
             // A short read of a stream empties it, so the next bytes are a new edge; unless the
-            // peer has ended, which is told only once.
+            // peer has ended, which is reported only once.
             if count < limits.receiveBufferBytes, unsafe !endpoint.pointee.flags.contains(.hungUp) {
                 unsafe endpoint.pointee.flags.remove(.receiving)
             } else {

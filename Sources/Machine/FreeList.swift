@@ -4,15 +4,15 @@
 @safe struct FreeList: ~Copyable {
     private let pages: Pages
     private let numbers: UnsafeMutablePointer<UInt32>
-    /// So many on top keep their memory however long they are not taken.
+    /// How many entries at the top keep their memory even when unused.
     private let kept: Int
     private(set) var count = 0
     /// The fewest there were since the last look: those at the bottom were not taken since.
     private var fewest = 0
-    /// So many at the bottom have no memory.
+    /// How many entries at the bottom have no memory.
     private var bare = 0
 
-    /// With so many numbers in it, the lowest on top, that nobody has touched yet.
+    /// Starts with `count` unused numbers, the lowest on top.
     init(_ count: Int, capacity: Int, kept: Int) throws(SystemError) {
         pages = try Pages(byteCount: capacity * MemoryLayout<UInt32>.stride)
         unsafe numbers = unsafe pages.bound(to: UInt32.self)
@@ -38,7 +38,7 @@
     /// Whether there is memory that may turn out to be cold.
     var isWarm: Bool { min(bare, fewest) < count - kept }
 
-    /// A look: gives back what is cold, so many parts at most. Whether it stopped at that.
+    /// Releases the memory of a limited number of unused parts. True: it stopped at the limit.
     mutating func cool(_ reservation: borrowing Pages, partBytes: Int, most: Int) -> Bool {
         // What was taken since the last look has been used again.
         if fewest < bare { bare = fewest }

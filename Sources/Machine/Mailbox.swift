@@ -136,7 +136,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
         @inlinable
         public func hasRoom(_ byteCount: Int) -> Bool { endOfRecord(byteCount) != nil }
 
-        /// Where the ring's position would be after a record for so many bytes; nil if the reader
+        /// Where the ring's position would be after a record for this many bytes; nil if the reader
         /// has not yet left that room.
         @inlinable @inline(__always)
         func endOfRecord(_ byteCount: Int) -> UInt64? {

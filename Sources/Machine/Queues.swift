@@ -67,7 +67,7 @@
         return index
     }
 
-    /// Lets the last so many go before all others, in their order.
+    /// Moves the last `count` elements to the front, in their order.
     public mutating func bringForward(_ count: Int) {
         guard count < waiting else { return }
         for _ in 0..<count {

@@ -11,11 +11,11 @@ import Glibc
     private static let completionsMax: UInt32 = 8192
     private static let bufferGroup: UInt16 = 1
     static let listenersMax = 8
-    /// So many at a time while the processor is wanted by others.
+    /// The size of a slice while other threads want the processor.
     private static let sliceMax: UInt32 = 8
     /// Receive buffers offered from the start. The kernel goes round all it is offered, so what is
     /// offered is what is touched; more are offered once these were not enough, and kept back again
-    /// when so many were not needed for a while.
+    /// when they were not needed for a while.
     private static let buffersAtFirst = 32
 
     let ring: UnsafeMutablePointer<io_uring>
@@ -576,7 +576,7 @@ import Glibc
         own.append(Completion(.closed, index: index))
     }
 
-    /// Offers so many more of the buffers, as far as there are any.
+    /// Offers the kernel up to `count` more buffers.
     private mutating func offerMore(_ count: Int) {
         for _ in 0..<count {
             guard let buffer = spareBuffers.take() else { break }

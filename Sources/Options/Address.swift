@@ -1,6 +1,6 @@
 /// Where a node listens or is found: a host and a port, as typed.
 ///
-/// Names are not resolved here: that is I/O, and belongs to whoever opens the socket.
+/// Names are not resolved here: that is I/O, and belongs to the code that opens the socket.
 public struct Address: Sendable, Equatable, CustomStringConvertible {
     /// Without brackets: `127.0.0.1`, `::1`, `node-2.example`.
     public var host: String

@@ -1,9 +1,8 @@
 /// Addresses as people write them in a list of those they trust: one address, or a block such as
 /// `10.0.0.0/8`.
 ///
-/// Only whether a text is one is decided here, and strictly: bits beyond the length of a block are
-/// a mistake in a setting that says whom to believe. What is done with it belongs to whoever
-/// compares addresses.
+/// This type only validates the text; it compares no addresses. It refuses bits beyond a block's
+/// length, because the setting decides whom to trust.
 enum Network {
     /// As many as anybody lists by hand; each is looked at for each hop of a request.
     static let listCountMax = 64

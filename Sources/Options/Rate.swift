@@ -1,4 +1,4 @@
-/// `N/PERIOD,BURST`: so many requests a period, so many of them at once.
+/// `N/PERIOD,BURST`: N requests per period, at most BURST at once.
 public struct Rate: Sendable, Equatable {
     public let count: Int
     public let periodS: Int

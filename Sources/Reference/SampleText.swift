@@ -50,7 +50,7 @@ extension Operation {
     /// `put` takes a record's value; a table's rules are a body as it is.
     private var wrapsValue: Bool { name != "putTable" }
 
-    /// JSON reads as Python does, but for three words.
+    /// Turns JSON into Python. Only `true`, `false` and `null` differ.
     private static func inPython(_ json: String) -> String {
         json.replacing(":true", with: ":True").replacing(":false", with: ":False")
             .replacing(":null", with: ":None")

@@ -29,7 +29,7 @@ import Invariant
         unsafe make(name, key: newKey(), nowS: nowS, days: authorityDays, serial: serial)
     }
 
-    /// The authority that belongs to 32 secret bytes: whoever has them makes the same one.
+    /// Derives an authority from 32 secret bytes. The same bytes give the same authority.
     public static func derived(
         from seed: [UInt8], name: String, startS: Int64, days: Int
     ) -> LocalAuthority {

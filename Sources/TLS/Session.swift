@@ -57,7 +57,7 @@ import Invariant
         private var type: UInt8 = 0
         private var recordBytes = 0
         private var helloBytes = 0
-        /// The greeting continues with so many bytes in the next records.
+        /// Bytes of the ClientHello that are still to come in later records.
         private var helloLeft = 0
         /// The rest of the record.
         private var skipped = 0
@@ -142,8 +142,8 @@ import Invariant
         }
     }
 
-    /// What a peer can make gather without being sent anything it asked for: answers to its key updates.
-    /// One that reads none of them is cut off there.
+    /// The limit for unsent answers to a peer's key updates. A peer that does not read them is
+    /// disconnected at this limit.
     private static let unsentBytesMax = 1 << 20
     /// What a record adds to its bytes, and the most bytes of one.
     private static let recordOverhead = 64
@@ -174,7 +174,7 @@ import Invariant
 
     public var phase: Phase { unsafe state.pointee.phase }
 
-    /// What was agreed on; nil where the client named nothing.
+    /// The protocol chosen by ALPN; nil if the client offered none.
     public var application: TLSApplication? {
         var name: UnsafePointer<UInt8>?
         var count: UInt32 = 0
@@ -299,7 +299,7 @@ import Invariant
 
     // MARK: What OpenSSL reads from and writes to
 
-    /// Of OpenSSL's own kinds, one in memory keeps a buffer for each direction; this one has none.
+    /// A custom BIO without buffers. OpenSSL's memory BIO would keep one for each direction.
     private nonisolated(unsafe) static let method: OpaquePointer? = {
         let method = unsafe BIO_meth_new(BIO_TYPE_SOURCE_SINK | BIO_get_new_index(), "needletail")
         unsafe BIO_meth_set_read(method) { bio, room, count in

@@ -103,8 +103,9 @@ import Synchronization
         return sentNs > 0 ? sentNs : nil
     }
 
-    /// After the run: has who heard no more than this number ended at the truth? Writes that were
-    /// under way together have no order, so any of the last of them may have stayed.
+    /// After the run: does a listener whose highest event is `highest` have the key's final value?
+    /// Writes that were under way together have no order, so any of the last of them may have
+    /// stayed.
     func isFinal(_ highest: UInt32, ofKey key: UInt32) -> Bool {
         let key = unsafe keys[Int(key)]
         return highest >= key.lastTaken || highest > key.settled

@@ -9,7 +9,7 @@ import Synchronization
     var delivery = Histogram()
     var kernelDelivery = Histogram()
     var readDelay = Histogram()
-    /// How long a listener had not known of a change when it heard of the next one.
+    /// How stale a listener's state was when its next event arrived.
     var behind = Histogram()
 
     var deliveries: UInt64 = 0

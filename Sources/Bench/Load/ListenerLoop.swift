@@ -58,7 +58,7 @@ import Synchronization
     private static let retryMs: UInt32 = 500
     private static let reopenEveryNs: UInt64 = 50_000_000
     private static let tickMs: Int32 = 50
-    /// How often all listeners are looked over for having heard everything.
+    /// How often to check whether all listeners have received everything.
     private static let lookEveryNs: UInt64 = 20_000_000
     /// Replies to all requests for a stream are expected within this time.
     private static let settleNs: UInt64 = 30_000_000_000
@@ -239,8 +239,8 @@ import Synchronization
         return taken
     }
 
-    /// Every listener has heard, or has been told of, all that there was, and is at the newest
-    /// state. What it was told of may be events of others, so both are asked.
+    /// Whether every event was received or reported as skipped, and every listener has the newest
+    /// state. Both are checked, because the skipped events may be those of others.
     private func isComplete(_ taken: [UInt32]) -> Bool {
         for index in 0..<plan.listeners {
             let account = unsafe (slots + index).pointee.account
@@ -540,7 +540,7 @@ import Synchronization
         UInt32(clamping: ns / ListenerFigures.lastUnitNs)
     }
 
-    /// The id to go on from.
+    /// Saves the event id from which the listener resumes after a reconnect.
     private func keep(_ message: LiveMessage, _ slot: UnsafeMutablePointer<Slot>, _ index: Int) {
         guard let id = unsafe message.id, message.idCount <= SubscriptionText.idBytesMax else {
             unsafe slot.pointee.idCount = 0

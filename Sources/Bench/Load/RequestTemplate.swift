@@ -51,7 +51,7 @@ import Glibc
         return RequestTemplate(Array((head + "\r\n").utf8) + (body ?? []), isStamped: isStamped)
     }
 
-    /// A RESP command. A word that `withKey` made is where keys go.
+    /// A RESP command. A word that `withKey` made is a placeholder for the key.
     static func resp(_ words: [[UInt8]]) -> RequestTemplate {
         var text = Array("*\(words.count)\r\n".utf8)
         for word in words { text += Array("$\(word.count)\r\n".utf8) + word + [0x0D, 0x0A] }

@@ -164,7 +164,7 @@ struct RequestTexts: Sendable {
     }
 }
 
-/// A thread in a place where only copyable values can be.
+/// Wraps a thread, so that it can be stored where values must be copyable.
 final class ThreadHandle: Sendable {
     private let thread: Guarded<Thread?>
 

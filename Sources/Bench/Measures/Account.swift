@@ -1,4 +1,4 @@
-/// What one listener of one key heard, held against what it should have heard.
+/// Compares the events that one listener of one key received with those it should have received.
 ///
 /// A stream may leave events out, if it says so: with `lagged`, which tells how many, or by
 /// beginning anew with the present state, on a first connection or after `reset`. Everything else
@@ -41,7 +41,7 @@ struct Account {
         mayLeap = true
     }
 
-    /// The server has left out so many.
+    /// The server reports that it skipped events.
     mutating func lagged(skipped: UInt32) { excused += skipped }
 
     mutating func noteEvent(_ stamp: Stamp, isState: Bool, isMeasured: Bool) -> Verdict {
@@ -69,7 +69,7 @@ struct Account {
         }
     }
 
-    /// Of so many events, those that were never heard: left out in silence, and left out and said.
+    /// Counts the expected events that never arrived: `missed` without notice, `conflated` with it.
     func unheard(of expected: UInt32) -> (missed: UInt32, conflated: UInt32) {
         let unheard = expected > heardCount ? expected - heardCount : 0
         let conflated = min(unheard, excused)

@@ -1,4 +1,4 @@
-/// Which events of one key a listener has heard, so that each further one is known for what it is.
+/// The events of one key that a listener has received, to detect duplicates and reordering.
 ///
 /// It remembers the last 64 numbers, as an anti-replay window does: enough for any reordering that
 /// is not plainly a fault, in 24 bytes a listener.
@@ -15,7 +15,7 @@ struct Heard {
 
     private(set) var highest: UInt32 = 0
     private var window: UInt64 = 0
-    /// Everything up to here had been answered before something was sent that has been heard.
+    /// All events up to this one were acknowledged before one of the received events was sent.
     private(set) var settled: UInt32 = 0
 
     /// An event older than the window can't be told from a duplicate, and is taken for late.

@@ -5,8 +5,7 @@ struct ServerFigures: Equatable {
     /// Resident memory of the process, and the most there ever was.
     var rss: UInt64?
     var rssMax: UInt64?
-    /// Of the resident memory what is the process's own: not its code and what else it shares with its
-    /// file, which is read in when it is first needed, whoever needs it.
+    /// The process's private resident memory, without code and other pages mapped from files.
     var ownMemory: UInt64?
     /// Processor time of the process, or of the group.
     var userNs: UInt64?

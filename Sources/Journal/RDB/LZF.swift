@@ -12,7 +12,7 @@ enum LZF {
     private static let repeatMax = 264
     private static let distanceMax = 8192
 
-    /// The `count` bytes that `packed` stands for; nil when it does not stand for exactly so many.
+    /// Unpacks `packed`; nil unless the result has exactly `count` bytes.
     static func unpack(_ packed: ArraySlice<UInt8>, count: Int) -> [UInt8]? {
         guard count <= packed.count * expansionMax else { return nil }
         var output = [UInt8](repeating: 0, count: count)

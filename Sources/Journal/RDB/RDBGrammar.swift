@@ -8,7 +8,7 @@ enum RDBPart {
     case bytes(Int)
     /// Numbers and strings, each behind its own code, up to a zero.
     case module
-    /// A count, and so many times the parts.
+    /// A count, then the parts, repeated that often.
     indirect case times([RDBPart])
 
     // What is kept.

@@ -47,7 +47,7 @@ public struct RDBReader {
     private var checksum = CRC64()
     /// Bytes that are passed over without being looked at, as they come.
     private var passing: UInt64 = 0
-    /// There is no use in looking again before so many bytes are there.
+    /// The number of bytes needed before parsing can continue.
     private var wanted = 1
 
     private var rows: [Row] = []
@@ -647,7 +647,7 @@ extension RDBReader {
         return Text(bytes: text)
     }
 
-    /// Whether so many bytes are there; if not, nothing is looked at again before they are.
+    /// Whether `count` bytes are available. If not, parsing pauses until they are.
     private mutating func isThere(_ count: Int) -> Bool {
         let isThere = at + count <= bytes.count
         wanted = isThere ? 1 : count

@@ -94,8 +94,8 @@ public struct RDBWriter {
 
     public enum Collection { case hash, set, sortedSet }
 
-    /// So many members follow: of a set a text each, of a hash the field and its value, of a sorted set
-    /// the member and its score.
+    /// Begins a collection. Its members follow: of a set a text each, of a hash the field and its
+    /// value, of a sorted set the member and its score.
     public mutating func begin(
         _ kind: Collection, _ key: [UInt8], _ count: Int, expiresAtMs: Int64?
     ) {

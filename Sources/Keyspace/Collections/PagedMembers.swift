@@ -2,8 +2,9 @@ import Invariant
 
 /// A large collection: its members by hash, those of a sorted set also by score.
 ///
-/// Each change touches a few pages. Where there are not enough, nothing is changed, and the answer says
-/// how many are missing; whoever owns the memory makes it longer, perhaps elsewhere, and asks again.
+/// Each change touches a few pages. Where there are not enough, nothing is changed, and the answer
+/// says how many are missing; the owner of the memory makes it longer, perhaps elsewhere, and asks
+/// again.
 @safe
 struct PagedMembers {
     enum Outcome: Equatable {

@@ -3,9 +3,9 @@ import Invariant
 
 /// Places of plain data, named by a number, that are taken and given back in any order.
 ///
-/// The memory grows by doubling and never moves a number, so whoever keeps one keeps it for as long
-/// as the place is taken. A place given back is the next one taken: a quiet shard works in few
-/// pages. Pointers into the slab are good until the next `take`.
+/// The memory grows by doubling and never moves a number, so a number is valid for as long as the
+/// place is taken. A place given back is the next one taken: a quiet shard works in few pages.
+/// Pointers into the slab are good until the next `take`.
 @safe
 public struct Slab<Element: BitwiseCopyable>: ~Copyable {
     /// No place.

@@ -14,7 +14,7 @@ struct AccountSettings: Sendable {
     var logins = Logins.Settings()
     /// Proxies that may name the address of a login's client.
     var trustedProxies = TrustedProxies([])!
-    /// The `JWT_SECRET` of before.
+    /// The previous signing secret, `JWT_SECRET_OLD`.
     var formerKey: [UInt8]?
     var keys: TokenKeys?
     var expectations = ApplicationVerifier.Expectations()
@@ -74,7 +74,7 @@ enum LoginAnswer: Equatable {
     /// 507: no room for another account.
     case full
 
-    /// The asker of what nobody waits for any more.
+    /// Stands for the asker when no client waits for the answer any more.
     static let nobody = UInt64.max
 
     /// For `Retry-After` of `busy`: about how long a full queue of hashes takes.
@@ -113,7 +113,7 @@ enum LoginForm: UInt8 {
     private let signer: TokenSigner
     private let inbox: CompletionInbox
     var logins: Logins
-    /// Records to be written, what follows from each once it is, and answers that have become known.
+    /// Records to store, the step that follows each, and answers that are ready.
     var records: [DeskRecord] = []
     var steps: [UInt64: DeskStep] = [:]
     var lastStep: UInt64 = 1 << 62
@@ -213,7 +213,7 @@ enum LoginForm: UInt8 {
                 let form = forms.removeValue(forKey: answer.asker) ?? .token
                 return (answer.asker, self.answer(answer.verdict, form, nowMs: nowMs))
             }
-            // Whoever had the old secret has no use of it any more, nor of tokens that it bought.
+            // Tokens that were obtained with the old secret must stop working too.
             end(nil, of: id, nowMs: nowMs, then: .loggedOut, asker: answer.asker)
             steps[lastStep] = .answer(
                 .changed(token: token(for: id, name, nowMs: nowMs)), asker: answer.asker)
@@ -255,7 +255,7 @@ enum LoginForm: UInt8 {
         forms[asker] = nil
         ready.removeAll { $0.asker == asker }
         for (serial, step) in steps {
-            // What was begun is finished, for nobody.
+            // Work that has begun is finished, but its answer is dropped.
             switch step {
             case .adopt(let account, asker):
                 steps[serial] = .adopt(account, asker: LoginAnswer.nobody)
@@ -330,7 +330,7 @@ enum LoginForm: UInt8 {
                 token: Randomness.identifier(), login: login, use: use))
     }
 
-    /// A token for requests, and one that buys the next two.
+    /// Makes an access token and a refresh token.
     func tokens(
         for id: Identifier, _ name: UserName, login: Identifier, nowMs: UInt64
     ) -> LoginTokens {

@@ -3,7 +3,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// A record of the node's own that the desk wants written; then `storeEnded`.
+/// An internal record that the desk needs stored. `storeEnded` reports the result.
 struct DeskRecord {
     let serial: UInt64
     let table: TableNumber
@@ -34,15 +34,15 @@ struct LogOut: BitwiseCopyable {
     let endsSeen: Int
 }
 
-/// What follows from a record once the store has it.
+/// The desk's next step after a record is stored.
 enum DeskStep {
-    /// The account holds. Its logins end, unless it was made active.
+    /// The account takes effect. Its logins end, unless it was made active.
     case adopt(Account, asker: UInt64)
     /// The answer that waited for it.
     case answer(LoginAnswer, asker: UInt64)
 }
 
-/// Administration of accounts, and logins that end: what is answered is in the store before.
+/// Administers accounts and ends logins. Each change is stored before it is acknowledged.
 extension AccountDesk {
     /// The most users on one page.
     static let usersPerPageMax = 1000
@@ -92,8 +92,8 @@ extension AccountDesk {
         append(ReservedTable.accounts, name, account.encoded, then: step)
     }
 
-    /// Ends a login, or all of a user's, from now on. No token of it lives for longer than `lifetimeS`.
-    /// The answer waits until the store has it.
+    /// Ends one login, or all logins of a user. `lifetimeS` is the longest life of their tokens.
+    /// The answer waits until the end is stored.
     mutating func end(
         _ login: Identifier?, of user: Identifier, nowMs: UInt64,
         lifetimeS: UInt64 = Token.lifetimeMaxS, then answer: LoginAnswer, asker: UInt64

@@ -17,7 +17,7 @@ struct Credential: BitwiseCopyable {
     /// Who asks, as of now: nobody, once the token has ended.
     func asker(atMs nowMs: Int64) -> Asker { nowMs < endsAtMs ? asker : .nobody }
 
-    /// Whether it belongs to what has ended.
+    /// Whether `end` revokes this credential.
     func isEnded(by end: EarlyEnd, _ owners: OwnerNumbers) -> Bool {
         guard asker.isSignedIn else { return false }
         return switch end {
@@ -59,7 +59,7 @@ extension Shard {
             login: principal.login.low)
     }
 
-    /// Brings the right to records without an owner to a request that comes from this machine itself.
+    /// Gives a local request access to records without an owner.
     mutating func addLocalRights(
         _ work: inout TableWork, _ line: Line, _ request: borrowing Request
     ) {

@@ -7,7 +7,7 @@ import Machine
 /// A list is kept until the last of its tokens has ended. Numbers are not given again for as long as they
 /// last, so a number that somebody still holds never comes to mean another list.
 final class GrantRegistry: Sendable {
-    /// Past it tokens with further lists are refused until others have ended.
+    /// Beyond this limit, tokens with further lists are refused until others have ended.
     static let bytesMax = 256 << 20
     /// What a list takes beside its topics.
     private static let overheadBytes = 160

@@ -20,7 +20,7 @@ final class KeyRing: Sendable {
     private struct Kept {
         var key: StoredKey
         var topics: GrantsNumber = 0
-        /// When the store last got to know of `lastUsedAtMs`.
+        /// When `lastUsedAtMs` was last stored.
         var savedAtMs: UInt64 = 0
     }
 
@@ -139,8 +139,8 @@ final class KeyRing: Sendable {
 
     // MARK: When a key was last used
 
-    /// Shards say it once a minute for each key. What they say is in memory at once, and on the disk once an
-    /// hour for each key.
+    /// Shards report the use of a key once a minute. The time is in memory at once, and is written
+    /// to disk once an hour.
     static let notedEveryMs: UInt64 = 60_000
     private static let savedEveryMs: UInt64 = 3_600_000
 

@@ -14,9 +14,9 @@ enum EarlyEnd: Equatable {
 
 /// The logins that have ended before their tokens did, for all shards of the node.
 ///
-/// An end holds at once: whoever asks `changes` before believing a credential, or before delivering
-/// anything, knows of every end that was answered before. Shards ask at each token, which is one load,
-/// and look at what ended only when the number has changed.
+/// An end takes effect at once: a shard reads `changes` before it accepts a credential or delivers
+/// an event, so it sees every end that was acknowledged. Shards ask at each token, which is one
+/// load, and look at what ended only when the number has changed.
 final class LoginEnds: Sendable {
     /// A shard that missed more forgets all credentials that it had verified.
     private static let recentMax = 4096
@@ -64,7 +64,8 @@ final class LoginEnds: Sendable {
         }
     }
 
-    /// A refresh token buys new tokens, once. Only the desk has to know which were used, so no shard is told.
+    /// Redeems a refresh token, which works once. Only the desk tracks used tokens, so the shards
+    /// are not notified.
     func renew(_ claims: Claims, nowS: UInt64) -> EndedLogins.Renewal {
         state.withLock { state in
             let renewal = state.ended.renew(claims, nowS: nowS)

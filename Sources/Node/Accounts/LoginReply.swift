@@ -6,7 +6,7 @@ struct LoginReply {
     let extras: AnswerExtras
     let body: [UInt8]
 
-    /// `signup`: what is refused does not say which names there are.
+    /// `signup`: a refusal must not reveal which names exist.
     init(_ answer: LoginAnswer, signup: Signup = .open) {
         var wait = 0
         let text: String

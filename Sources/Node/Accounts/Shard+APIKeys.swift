@@ -3,16 +3,15 @@ import Keyspace
 import Machine
 import Wire
 
-/// A change of somebody's API keys that is on its way to the store. Whoever gets the store's answer frees
-/// it.
+/// A change of somebody's API keys that is on its way to the store. The code that gets the store's
+/// answer frees it.
 struct KeyChange {
     let key: StoredKey
     /// The key itself, which is shown once; nil: the key is deleted.
     let secret: [UInt8]?
 }
 
-/// `/apikeys`: keys for programs. A key is a record like all others of the node's own, so it holds when it is
-/// on the disk and not before.
+/// `/apikeys`: keys for programs. A key is an internal record, and works only once it is on disk.
 extension Shard {
     private static var bodyBytesMax: Int { 64 * 1024 }
 

@@ -16,8 +16,8 @@ extension Message {
 extension Shard {
     // MARK: One's own
 
-    /// Who has logged in here with their own secret. API keys and the application's tokens may neither
-    /// end logins nor change secrets: whoever finds one must not take the account over.
+    /// The user who logged in here with their own secret. API keys and the application's tokens may
+    /// neither end logins nor change secrets, so a leaked one cannot take over the account.
     mutating func person(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Identity.Principal? {

@@ -268,7 +268,7 @@ extension Shard {
                     }
                 }
             }
-            // Streams of logins that have ended do so at once, also where their shard sleeps.
+            // Streams of ended logins must end at once, even on a sleeping shard.
             if record.table == ReservedTable.logins { unsafe state.pointee.wakeAll() }
             if !isPosted { accountStored(record.serial, .serviceUnavailable) }
         }

@@ -25,7 +25,8 @@ extension Shard {
         return isOwnUser(line)
     }
 
-    /// A web page can have a name of its own lead to this machine, but not these.
+    /// A web page can point its own host name at this machine (DNS rebinding), but it cannot use
+    /// these names.
     static func isThisMachine(_ host: RawSpan) -> Bool {
         var end = host.byteCount
         var at = end

@@ -116,7 +116,8 @@ extension Shard {
     private mutating func mustCheckSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
         // More of the input has arrived meanwhile.
         if line.flags.contains(.awaitsSignature) { return true }
-        // It has waited. If the verdict is lost, the shard checks by itself.
+        // The request has already waited for the worker. If the worker's result was lost, the shard
+        // checks the signature itself.
         if line.flags.contains(.signatureChecked) {
             line.flags.remove(.signatureChecked)
             return false

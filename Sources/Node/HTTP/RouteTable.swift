@@ -18,11 +18,11 @@ enum Route: UInt8, CaseIterable, Sendable {
     /// Who may use an operation.
     enum Access: Sendable {
         case anyone
-        /// Whoever the table's rule lets read.
+        /// Any client that the table's `read` rule allows.
         case reader
         /// A principal whom the table's rule and the record's owner let write.
         case writer
-        /// Whoever has logged in here, for themselves.
+        /// A user who logged in here, acting on their own account.
         case person
         case admin
     }

@@ -220,7 +220,7 @@ extension Shard {
         return used
     }
 
-    /// Whether whoever sends a section may read a record. False also if that is not known.
+    /// Whether the sender of a section may read a record. False also if that is not known.
     ///
     /// Not inlined: most tables are open, and the loop over their reads is faster without it.
     @inline(never)

@@ -48,7 +48,7 @@ extension Shard {
         return line
     }
 
-    /// Sends the frames that this turn has made, after those who made them were flushed.
+    /// Sends this turn's frames. Runs after the lines of the streams were flushed.
     mutating func flushCarriers() {
         var turns = transport.carriers.count
         while turns > 0, let number = transport.carriers.popFirst() {
@@ -63,7 +63,7 @@ extension Shard {
 
     private mutating func produceFrames(_ line: Line, _ session: HTTP2Session) {
         takeStreamEvents(line, session)
-        // A call that gives nothing may have let a stream go on; two in a row have not.
+        // A write without output may still unblock a stream, so stop only after two in a row.
         var idleCalls = 0
         while line.state == .open, line.blockCount < ShardSettings.frameBlocksMax, idleCalls < 2,
             session.hasOutput

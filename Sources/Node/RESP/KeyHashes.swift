@@ -17,8 +17,8 @@ struct KeyHashes {
     var isEmpty: Bool { all.isEmpty }
     var count: Int { all.count }
 
-    /// Makes room for so many hashes, while there are none. Otherwise the table would be built anew again
-    /// and again, and for half a million hashes that takes tens of milliseconds.
+    /// Makes room for `count` hashes, while there are none. Otherwise the table would be built anew
+    /// again and again, and for half a million hashes that takes tens of milliseconds.
     mutating func reserve(_ count: Int) {
         guard all.isEmpty, count > Self.listedMax else { return }
         all.reserveCapacity(count)

@@ -127,7 +127,7 @@ struct ClientFilter {
         return filter
     }
 
-    /// What a client is told that waits no longer.
+    /// The reply to a client that is unblocked.
     enum Unblocking { case timeout, error }
 
     static func unblock(

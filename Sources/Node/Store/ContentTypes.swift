@@ -5,8 +5,9 @@ import Machine
 /// The content types of stored bytes and their numbers, the same on every shard. A record has the number,
 /// what leaves the process has the text.
 ///
-/// A type gets its number when it is first met and keeps it for the life of the process. A text is never
-/// moved, and whoever has a number got it after the text was written. So texts are read without a lock.
+/// A type gets its number when it is first met and keeps it for the life of the process. A text is
+/// never moved, and its number is handed out only after the text was written. So texts are read
+/// without a lock.
 @safe final class ContentTypes: @unchecked Sendable {
     /// A record has 16 bits for it.
     static let countMax = 1 << 16

@@ -159,8 +159,8 @@ import Synchronization
         return number
     }
 
-    /// Counts a subscriber that joins or leaves a table. The table was awaited when the shard last
-    /// updated its copy.
+    /// Counts a subscriber that joins or leaves an awaited table (see `isAwaited`). Does nothing if
+    /// the table is no longer awaited.
     func listen(to number: TableNumber, begins: Bool) {
         known.withLock { known in
             guard var awaited = known.awaited[number] else { return }

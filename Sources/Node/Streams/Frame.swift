@@ -69,7 +69,7 @@ import Wire
 
     private var free: InlineArray<10, UnsafeMutableRawPointer?> = unsafe .init(repeating: nil)
     private var freeCounts: InlineArray<10, Int> = .init(repeating: 0)
-    /// The smallest count since the last check: so many free frames were not needed since then.
+    /// The smallest count since the last check: this many free frames were not needed since then.
     private var fewest: InlineArray<10, Int> = .init(repeating: 0)
     /// The size classes with more free frames than are kept for good, one bit each.
     private var warmClasses: UInt16 = 0

@@ -2,9 +2,9 @@ import Keyspace
 
 /// Lists that have changed, and whose events are not written yet.
 ///
-/// A push costs the same however long its list is, but its event contains the whole list. So many
-/// pushes become one event. Between such events, the shard does other work for longer than they
-/// took.
+/// A push costs the same however long its list is, but its event contains the whole list. Therefore
+/// several pushes become one event. Between such events, the shard does other work for longer than
+/// they took.
 struct LongListEvents {
     struct Late {
         let table: TableNumber

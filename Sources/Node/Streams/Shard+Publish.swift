@@ -377,7 +377,8 @@ extension Shard {
         }
         let access = reading(topic.table, ask.asker)
         guard access.covers(record) else {
-            // Whoever may see what others own is told nothing of what nobody owns.
+            // If the asker may see other users' records, a hidden record without an owner looks
+            // absent.
             page.head.isRefused = !access.reach.contains(.others)
             return true
         }

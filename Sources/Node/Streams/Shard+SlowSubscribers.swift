@@ -38,7 +38,7 @@ extension Shard {
         }
     }
 
-    /// A stream begins again with the present state, and its client is told so.
+    /// Restarts a stream from the present state, and notifies its client.
     mutating func restart(_ number: UInt32) {
         let stream = unsafe streams.audience.streams.place(number)
         figures.tally.streamsReset &+= 1

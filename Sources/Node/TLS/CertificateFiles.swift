@@ -60,7 +60,7 @@ public enum CertificateFiles {
             """)
     }
 
-    /// The authority of last time, so that whoever trusts it need do nothing.
+    /// Reuses the existing authority, so that clients need not trust a new one.
     private static func openAuthority(
         _ directory: String, nowS: Int64
     ) throws -> LocalAuthority {

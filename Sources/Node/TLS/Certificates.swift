@@ -5,13 +5,14 @@ import TLS
 
 /// The node's certificate and what else its secure connections share, kept up to date.
 ///
-/// Certificates are renewed every few weeks by programs such as certbot, and nobody should have to remember the
-/// node then. So the main thread looks at the files every few seconds, and at SIGHUP. New connections get what
-/// is new, existing ones keep what they have. What cannot be used changes nothing and is logged.
+/// Certificates are renewed every few weeks by programs such as certbot, and nobody should have to
+/// remember the node then. So the main thread looks at the files every few seconds, and at SIGHUP.
+/// New connections get the new certificate; open ones keep the old. An unusable file is logged and
+/// ignored.
 final class Certificates: Sendable {
     /// How often the files are looked at.
     static let checkMs: UInt64 = 10_000
-    /// A ticket opens for as long as two of these, then its client needs a whole handshake.
+    /// How often the ticket key is replaced. A ticket is valid for at most two such periods.
     private static let ticketKeyS: Int64 = 12 * 3600
     private static let warnBeforeEndS: Int64 = 7 * 86_400
 
@@ -129,7 +130,7 @@ private struct FileState: Equatable {
     var seconds = 0
     var nanoseconds = 0
 
-    /// Follows links, as certbot's names are.
+    /// Follows symbolic links, which certbot uses.
     init(_ path: String) {
         var status = stat()
         guard unsafe stat(path, &status) == 0 else { return }

@@ -2,8 +2,8 @@ import Wire
 
 /// Plain connections of a node that speaks only TLS.
 extension Shard {
-    /// Sends a client to the same address under TLS. A secret that has been sent in the clear is not carried on as
-    /// if nothing had happened: such a request is refused, so that somebody notices.
+    /// Redirects a plain read to `https://`, and refuses other requests. A read with a credential
+    /// is refused too, so that its sender notices the leak.
     mutating func refuseInsecure(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {

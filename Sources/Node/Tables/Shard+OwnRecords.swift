@@ -5,9 +5,9 @@ import Wire
 
 /// `/v1/kv`: keys and bytes in a space of the user's own.
 ///
-/// A space is the table `default` that belongs to one user. It is an ordinary table with the rule `owner`,
-/// so a request takes the way of all others, and `Keyspace/Access` decides. No other path names it: a
-/// request can only get into the space of whoever sends it.
+/// A space is the table `default` that belongs to one user. It is an ordinary table with the rule
+/// `owner`, so a request takes the way of all others, and `Keyspace/Access` decides. No other path
+/// names it: a request can only get into the space of its sender.
 extension Shard {
     /// The space of a user. Identifiers are random, so half of one tells users apart; and if two ever met in a
     /// space, each would still see their own records only.

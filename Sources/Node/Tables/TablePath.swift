@@ -23,7 +23,8 @@ struct TablePath {
         case subscribe
         /// `/{t}/subscribers/{k}`
         case subscribers
-        /// `/v1/kv/{k}`, `/v1/kv`, `/v1/subscribe/{k}` and `/v1/subscribe`: in the space of whoever asks.
+        /// `/v1/kv/{k}`, `/v1/kv`, `/v1/subscribe/{k}` and `/v1/subscribe`: in the caller's own
+        /// space.
         case ownKey, ownKeys, ownStream
         /// None of these; see `isReserved`.
         case none

@@ -15,16 +15,16 @@ import TLS
 
     let kind: Kind
 
-    // Of a secure line. Its sends are not always those of the line: a handshake sends by itself.
+    // For TLS only. Not every send on the socket comes from the line: the handshake sends too.
 
     /// The driver sends encrypted bytes.
     var isSending = false
-    /// These end the line's own send; or the next ones will.
+    /// `coversSend`: the bytes in flight complete the line's send. `sendWaits`: the next ones will.
     var coversSend = false
     var sendWaits = false
     /// The sending direction ends when everything has left.
     var finishes = false
-    /// The same for the connection.
+    /// The connection closes when everything has been sent.
     var closes = false
     /// Received bytes of a handshake that waits for its turn.
     var held: [UInt8] = []
@@ -32,7 +32,7 @@ import TLS
     init(_ kind: Kind) { self.kind = kind }
 }
 
-/// What the driver does for a plain line, for every line.
+/// The driver's operations, for lines with or without a layer.
 extension Transport {
     /// Sends bytes, which stay where they are until they have left. True: they have left already.
     @inline(__always)

@@ -151,7 +151,7 @@ extension Shard {
         settle(line)
     }
 
-    /// Says why a table is not open to whoever asks.
+    /// Says why a table is not open to the client.
     mutating func sendRefusal(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ id: UnsafeRawBufferPointer, _ table: TableNumber, _ asker: Asker

@@ -46,8 +46,8 @@ extension RawSpan {
 ///
 /// The answers are in the top bit of each lane. Swift 6.3 compiles `.<` and `.==` on lanes to a
 /// loop over them (60 times the instructions), while sums and bit operations are one instruction:
-/// so `x >= n` for seven bits is the top bit of `x + (128 - n)`, and the eighth bit is added by
-/// whoever asks. Nothing carries from one lane to the next, so every answer is exact.
+/// so `x >= n` for seven bits is the top bit of `x + (128 - n)`, and the eighth bit is added by the
+/// caller. Nothing carries from one lane to the next, so every answer is exact.
 extension SIMD16<UInt8> {
     /// The lower seven bits are not less than `bound`.
     @inline(__always)

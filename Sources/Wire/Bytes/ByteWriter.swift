@@ -2,7 +2,7 @@ public import Invariant
 
 /// Appends bytes to memory that somebody else owns and has reserved.
 ///
-/// Whoever writes an answer knows how long it can get, so running out of room is our own bug and
+/// The writer of an answer knows how long it can get, so running out of room is our own bug and
 /// stops the process. Where the length depends on a peer, `hasRoom` is asked first.
 @safe
 public struct ByteWriter: BitwiseCopyable {

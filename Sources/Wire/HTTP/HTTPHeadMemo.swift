@@ -22,7 +22,7 @@ public struct HTTPHeadMemo: ~Copyable {
     private static let creditMax = 64
     /// In a count: the fields ask for nothing.
     private static let plainMark: UInt16 = 1 << 15
-    /// Without credit one in so many is remembered.
+    /// Without credit, only one head in this many is remembered.
     private static let trialEvery = 16
 
     /// For each entry a head and the bytes of its section behind it; untouched until it is used.

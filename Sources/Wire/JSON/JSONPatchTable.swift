@@ -4,7 +4,7 @@ import Glibc
 ///
 /// A patch and its target may each have a hundred thousand members, and then comparing each with
 /// each is hours: names are hashed, sorted and searched instead. The hash only saves comparisons.
-/// Whoever makes all of them collide is still met by a binary search over the names themselves.
+/// If all hashes collide, the lookup is still a binary search over the names.
 @safe
 struct JSONPatchTable: ~Copyable {
     /// How many members a patch may have in all, which bounds what one patch makes us allocate to

@@ -29,7 +29,7 @@ public enum JSONVerdict: Equatable, Sendable {
     case invalid(offset: Int, reason: JSONFault)
 }
 
-/// What is wrong with JSON text, each with the words a client is told.
+/// What is wrong with JSON text, each with its error message.
 @frozen
 public enum JSONFault: UInt8, Equatable, Sendable {
     case unexpectedEnd

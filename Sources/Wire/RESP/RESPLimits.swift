@@ -1,7 +1,7 @@
 /// What a client may send at most, in one request.
 ///
-/// The lower bounds hold for whoever has not shown who they are: a stranger gets no memory to
-/// speak of. The sentences for what lies beyond are Redis' own, because clients look at them.
+/// The lower bounds hold for clients that have not logged in: a stranger gets no memory to speak
+/// of. The sentences for what lies beyond are Redis' own, because clients look at them.
 public struct RESPLimits: Sendable, BitwiseCopyable {
     /// Arguments of one command, its name included.
     public var argumentsMax = 1024 * 1024

@@ -11,7 +11,7 @@ public struct RESPRequestParser: BitwiseCopyable {
     public enum Step {
         /// `bytes` is what is known to be missing still; at least 1.
         case needMore(bytes: Int)
-        /// A command of so many bytes; its arguments are in the list. An empty line, or an empty
+        /// A command of this many bytes; its arguments are in the list. An empty line, or an empty
         /// array, is one without arguments, which is answered with nothing.
         case command(bytes: Int)
         /// The connection ends after this sentence.
@@ -264,7 +264,7 @@ public struct RESPArguments: ~Copyable {
         count = 0
     }
 
-    /// Room for the words of a line of so many bytes; one more, so that there is a first byte.
+    /// Room for the words of a line of this many bytes; one more, so that there is a first byte.
     @unsafe
     mutating func beginWords(_ bytes: Int) -> UnsafeMutableRawPointer {
         if bytes + 1 > wordsCapacity {

@@ -1,5 +1,5 @@
-/// A reply as a client keeps it: for the command line, the tests and whoever looks into replies
-/// rather than passes them on.
+/// A reply as a client keeps it: for the command line, the tests and other code that looks into
+/// replies rather than passes them on.
 public indirect enum RESPValue: Equatable, Sendable {
     case simple([UInt8])
     case error([UInt8])

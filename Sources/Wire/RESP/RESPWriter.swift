@@ -14,7 +14,7 @@ public struct RESPWriter: ~Copyable {
     public private(set) var count = 0
     /// Long values that stand in the replies by reference.
     public private(set) var inserts: [Insert] = []
-    /// Memory kept for the next replies; what a long one needed beyond it goes back.
+    /// The most memory kept for later replies. After a longer reply the excess is freed.
     private static let keptBytesMax = 256 * 1024
 
     /// A value that is sent behind the first `at` bytes of what was written. What it is only its owner
@@ -188,7 +188,7 @@ public struct RESPWriter: ~Copyable {
         endLine()
     }
 
-    /// The head of a bulk string whose bytes are written next, exactly so many, with `room`.
+    /// The head of a bulk string. Write exactly `size` bytes next, with `room`.
     public mutating func beginBulk(_ size: Int) { head(UInt8(ascii: "$"), Int64(size)) }
 
     /// Room for bytes the caller fills at once.
@@ -243,7 +243,7 @@ public struct RESPWriter: ~Copyable {
 
     // MARK: Heads that are known last
 
-    /// Makes what was written from `start` on an array of so many values.
+    /// Makes what was written from `start` on an array of `count` values.
     public mutating func insertArrayHead(_ count: Int, at start: Int) {
         let before = self.count
         array(count)

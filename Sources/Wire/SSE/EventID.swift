@@ -30,7 +30,7 @@ public enum EventID {
     private static let seqDigitsMax = 16
     private static let shardsMax = 256
 
-    /// The most bytes of an id with so many positions.
+    /// The most bytes of an id with this many positions.
     @inlinable
     public static func bytesMax(positions: Int) -> Int { 17 + positions * 20 }
 

@@ -28,8 +28,8 @@ public struct WebSocketCode: Equatable, Hashable, Sendable, BitwiseCopyable {
     }
 }
 
-/// What a client can do wrong, each with the code it is told and the reason beside it. After any
-/// of them nobody can say where the next frame begins, so the connection is closed.
+/// What a client can do wrong, each with its close code and reason. After any of them nobody can
+/// say where the next frame begins, so the connection is closed.
 public enum WebSocketViolation: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     case reservedBit
     case unknownOpcode

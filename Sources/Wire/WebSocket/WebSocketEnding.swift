@@ -1,6 +1,6 @@
 /// How far a connection has come towards its end (RFC 6455 7), and whether its peer still lives.
 ///
-/// Each side says Close once. Whoever is told answers with the same code; when both have spoken the
+/// Each side says Close once. The receiver answers with the same code; when both have spoken the
 /// server ends the connection. What a client sends after its Close is not looked at.
 public struct WebSocketEnding: Equatable, Sendable, BitwiseCopyable {
     public enum Stage: UInt8, Sendable, BitwiseCopyable {

@@ -79,7 +79,8 @@ extension Shard {
         unsafe resp.pointee.waiting.note(change.table, change.record.key)
     }
 
-    /// Called when a command is done, or a transaction: whoever waited longest is served first.
+    /// Called when a command is done, or a transaction: the client that waited longest is served
+    /// first.
     @inline(__always)
     mutating func serveWaiting() {
         if unsafe resp.pointee.waiting.hasChanged { serveLines() }

@@ -76,7 +76,7 @@ enum ScriptLimits {
     static let sliceNs: UInt64 = 250_000
     /// From then on SCRIPT KILL knows of it.
     static let notedMs: UInt64 = 5
-    /// `lua-time-limit`: from then on whoever needs its keys hears BUSY.
+    /// `lua-time-limit`: after it, clients that need the script's keys get BUSY.
     static let politeMs: UInt64 = 5_000
     /// The end of every script.
     static let longestMs: UInt64 = 30_000

@@ -24,9 +24,9 @@ struct ServerCare: OptionSet {
     let pausedUntilMs = Atomic<UInt64>(0)
     let pausesReads = Atomic<Bool>(false)
     let memoryMax = Atomic<Int>(0)
-    /// A command is logged that takes so many microseconds; -1: none.
+    /// The threshold of the slow log, in microseconds; -1: off.
     let slowUs = Atomic<Int>(10_000)
-    /// An event of LATENCY is one that takes so many milliseconds; 0: none.
+    /// The threshold for events of LATENCY, in milliseconds; 0: off.
     let latencyMs = Atomic<Int>(0)
     let tunables = Guarded(Tunables())
     let slowLog = Guarded(SlowLog())

@@ -16,7 +16,7 @@ extension Shard {
         let own =
             unsafe session.pointee.user.isEmpty
             ? "default" : String(decoding: session.pointee.user, as: UTF8.self)
-        // Whoever may speak without a name may do so as `default`.
+        // A client that needs no login acts as `default`.
         let known = own == "default" ? [own] : ["default", own]
         switch unsafe String(decoding: words[1], as: UTF8.self).lowercased() {
         case "whoami": out.bulk(own)

@@ -7,7 +7,7 @@ import Wire
 /// DEBUG: what the test suites of Redis and of its clients ask for, on a node that only this machine
 /// reaches.
 extension Shard {
-    /// Longer would stop the node for whoever uses it meanwhile.
+    /// A longer sleep would stall the node's other clients.
     private static var sleepSMax: Double { 10 }
     private static var populatedMax: Int64 { 10_000_000 }
 

@@ -36,7 +36,7 @@ extension Shard {
         return point
     }
 
-    /// A number with so many digits behind the point.
+    /// A number with `digits` decimal places.
     private static func decimal(_ value: Double, digits: Int) -> String {
         var scale = 1.0
         for _ in 0..<digits { scale *= 10 }

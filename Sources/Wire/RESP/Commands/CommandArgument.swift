@@ -31,7 +31,8 @@ public struct CommandArgument: Equatable, Sendable {
 
         init(_ text: [UInt8]) { self.text = text }
 
-        /// Alternatives of sequences up to the closing bracket or the end.
+        /// Parses arguments and their alternatives, up to the closing bracket or the end of the
+        /// text.
         mutating func sequence(isInside: Bool) -> [CommandArgument] {
             var arguments: [CommandArgument] = []
             while at < text.count, text[at] != UInt8(ascii: "]") {

@@ -34,7 +34,7 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
     /// Its row in the table.
     public let number: UInt16
 
-    /// Whether a command of so many arguments, its name counted, is well formed.
+    /// Whether a command of this many arguments, its name counted, is well formed.
     @inlinable @inline(__always)
     public func takes(_ count: Int) -> Bool {
         arity >= 0 ? count == Int(arity) : count >= -Int(arity)

@@ -137,7 +137,7 @@ public struct CommandKeys: Equatable, Sendable, BitwiseCopyable {
     /// Of a subcommand: the argument after its name.
     public static let second = CommandKeys(first: 2, last: 2, step: 1)
 
-    /// The place of the last key in a command of so many arguments, its name counted.
+    /// The place of the last key in a command of this many arguments, its name counted.
     @inlinable
     public func end(_ count: Int) -> Int { last < 0 ? count + last : last }
 }
@@ -156,7 +156,7 @@ public struct CommandRow: Sendable {
     public let command: RESPCommand?
     /// In lower case; a subcommand's is its own alone.
     public let name: String
-    /// With the name counted; negative: at least so many.
+    /// The number of words, including the name. -N means at least N.
     public let arity: Int
     public let flags: CommandFlags
     public let keys: CommandKeys
@@ -205,7 +205,7 @@ public struct CommandRow: Sendable {
         subcommands = []
     }
 
-    /// Whether a command of so many arguments, its name counted, is well formed.
+    /// Whether a command of `count` arguments, its name counted, is well formed.
     public func takes(_ count: Int) -> Bool { arity >= 0 ? count == arity : count >= -arity }
 
     /// The categories ACL rules know a command by.

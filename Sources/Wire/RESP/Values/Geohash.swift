@@ -119,7 +119,7 @@ public struct Geohash: Equatable, Sendable {
             south: edge(y, Self.latitudes), north: edge(y + 1, Self.latitudes))
     }
 
-    /// The rectangle so many to the east and to the north; the map goes on at its other side.
+    /// The rectangle at this offset to the east and north. The map wraps around.
     func moved(_ east: Int, _ north: Int) -> Geohash {
         let mask: UInt64 = 1 << UInt64(steps) - 1
         return Geohash(
@@ -216,7 +216,7 @@ public struct GeoShape: Sendable {
         return ranges
     }
 
-    /// How fine rectangles may be so that nine of them cover a distance around a latitude.
+    /// The finest precision at which nine rectangles still cover `reachM` at this latitude.
     private static func steps(for reachM: Double, at latitude: Double) -> Int {
         if reachM == 0 { return Geohash.stepsMax }
         let mapM = 20037726.37
