@@ -34,7 +34,7 @@ public enum ContentCoding: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     }
 }
 
-/// What the elements of a field say, in thousandths.
+/// The quality values of `Accept-Encoding`, in thousandths.
 private struct Weights {
     var identity: Int?
     var gzip: Int?

@@ -18,8 +18,8 @@ extension Keyspace {
     /// A step of the clock: every later write has a greater stamp.
     public mutating func step(at now: Int64) -> Stamp { clock.next(at: now) }
 
-    /// Brings a record to what another node has made of it, if that is newer. What is acknowledged there
-    /// has to be here, so the memory limit refuses only writes of this node's own clients.
+    /// Applies another node's version of a record, if it is newer. The memory limit does not refuse
+    /// it, because the other node has acknowledged the write.
     public mutating func merge(_ incoming: borrowing Incoming, at now: Int64) -> Applied {
         isRestoring = true
         isOverfull = true

@@ -119,7 +119,7 @@ extension Keyspace {
         if settings.memoryBytesMax > 0, bytes > 0 { cleanForRoom(bytes) }
     }
 
-    /// The key's record or tombstone; a record that nobody may see any more becomes one first.
+    /// The key's record or tombstone. A record that is no longer visible first becomes a tombstone.
     mutating func liveOrTombstone(_ key: Key, at now: Int64) -> Ref {
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
         guard ref != 0, !records[ref].isTombstone, !isVisible(records[ref], at: now)

@@ -20,7 +20,7 @@
         static let hungUp = Flags(rawValue: 1 << 7)
         /// io_uring: the kernel was asked to tell when the socket takes bytes again.
         static let watching = Flags(rawValue: 1 << 8)
-        /// io_uring: the rest of a send waits to be told so.
+        /// io_uring: the rest of a send waits until the socket is writable.
         static let blocked = Flags(rawValue: 1 << 9)
         /// io_uring: it was told while a send was on its way.
         static let writable = Flags(rawValue: 1 << 10)

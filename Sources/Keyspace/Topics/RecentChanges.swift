@@ -194,7 +194,8 @@ public struct RecentChanges: ~Copyable {
     /// Whether what the cursor points at is still here.
     public func holds(_ cursor: Cursor) -> Bool { cursor.segment >= firstSegment }
 
-    /// The change at a cursor, or nil behind the last. Moves on to the next segment at one's end.
+    /// The change at a cursor, or nil behind the last. At the end of a segment the cursor moves to
+    /// the next.
     public func look(_ cursor: inout Cursor) -> Look? {
         var place = cursor.segment - firstSegment
         invariant(place >= 0, "a change is looked for that is not here any more")

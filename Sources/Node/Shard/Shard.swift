@@ -7,10 +7,10 @@ import Wire
 
 /// One thread of the node, with its own driver, connections and records.
 ///
-/// A shard is created inside its thread and never leaves it. Only `NodeState` is shared. In each
-/// turn of its loop a shard waits for a batch of completions and handles each, gives another slice
-/// to connections that have more input than their share, checks the timers, and sends the output
-/// that was gathered.
+/// A shard is created inside its thread and never leaves it. Shards share `NodeState` and a few
+/// registries. In each turn of its loop a shard waits for a batch of completions and handles each,
+/// gives another slice to connections that have more input than their share, checks the timers, and
+/// sends the output that was gathered.
 @safe struct Shard: ~Copyable {
     let number: Int
     let settings: ShardSettings

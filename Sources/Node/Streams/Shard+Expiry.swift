@@ -17,8 +17,7 @@ extension Shard {
         return unsafe stream.pointee.credential.endsAtMs - (isAsked ? 0 : Credential.noticeMs)
     }
 
-    /// A stream's token has ended, or its login. Says so, so that the client comes back with another token
-    /// and not with the same.
+    /// Tells the client that its token or login has ended, so that it reconnects with a new token.
     mutating func expireStream(_ line: Line, _ number: UInt32) {
         sendControl(number, "expired")
         endStream(line)

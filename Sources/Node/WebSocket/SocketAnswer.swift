@@ -25,8 +25,8 @@ import Wire
         name = unsafe body.isEmpty || isOpened ? "" : ",\"record\":"
     }
 
-    /// The error for a failed precondition, where the body is the present record and does not say
-    /// it.
+    /// The error for a failed precondition. The body is then the present record, and has no error
+    /// text.
     private var sentence: StaticString {
         !isOpened && status == .preconditionFailed
             ? ",\"error\":\"The precondition failed\"" : ""

@@ -143,7 +143,7 @@ public struct HTTPHeadMemo: ~Copyable {
         }
     }
 
-    /// The entry whose section the bytes from `place` on begin with.
+    /// The entry whose section matches the bytes at `place`.
     @inline(__always)
     private mutating func find(
         _ bytes: RawSpan, _ place: Int, _ end: Int, _ connection: UInt32

@@ -27,8 +27,8 @@ public struct RESPRequestParser: BitwiseCopyable {
 
     public init() {}
 
-    /// Reads on in a command whose first byte is the first of `bytes`. The list is emptied when a
-    /// command begins and complete when it ends.
+    /// Continues to parse the command at the start of `bytes`. The list is emptied when a command
+    /// begins and complete when it ends.
     public mutating func parse(
         _ bytes: UnsafeRawBufferPointer, _ limits: RESPLimits, into arguments: inout RESPArguments
     ) -> Step {

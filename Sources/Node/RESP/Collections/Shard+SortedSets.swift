@@ -110,7 +110,7 @@ extension Shard {
         return nil
     }
 
-    /// What the name of a command says of its range.
+    /// The range options that a command's name implies.
     private func fixedRange(
         _ command: RESPCommand
     ) -> (kind: SortedSetRange.Kind?, isReversed: Bool?) {
