@@ -579,7 +579,9 @@ public struct Replica: Sendable {
 
     /// Some records of the copy, in any order.
     public mutating func take(copied entries: [Entry], _ records: inout some Records) {
-        for entry in entries {
+        // The horizon may have moved since the copy began. Everything up to it is here already, or was
+        // deleted and its tombstone dropped.
+        for entry in entries where entry.stamp > horizon || flaw == .oldCopyMerged {
             clock.restore(entry.stamp)
             records.merge(entry)
         }

@@ -14,4 +14,8 @@ import Testing
         #expect(counts.writes > 5000 && counts.crashes > 300)
         #expect(counts.wipes > 50 && counts.copies > 100 && counts.lost > 50)
     }
+
+    @Test func `a late piece of a copy does not bring a deleted record back`() throws {
+        _ = try EventualTrial.run(seed: 5179)
+    }
 }
