@@ -185,7 +185,9 @@ let package = Package(
         .testTarget(name: "IdentityTests", dependencies: ["Identity"], swiftSettings: testing),
         .testTarget(
             name: "NodeTests",
-            dependencies: ["Node", "Wire", "Keyspace", "Identity", "Machine", "Reference"],
+            dependencies: [
+                "Node", "Wire", "Keyspace", "Identity", "Machine", "Reference", "Options", "TLS",
+            ],
             swiftSettings: testing),
         .testTarget(name: "OptionsTests", dependencies: ["Options"], swiftSettings: testing),
         .testTarget(

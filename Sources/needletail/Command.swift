@@ -19,7 +19,7 @@ enum Command {
                 return Node.exportDump(file, configuration)
             case .check(let request): return DirectoryCheck.run(request)
             case .cert(let request):
-                return CertificateFiles.make(
+                return CertCommand.make(
                     request, p12Password: variable("TLS_P12_PASSWORD") ?? "")
             case .token(let request): return TokenPrinter.run(request)
             }

@@ -264,7 +264,7 @@ import Wire
         case .sent:
             let line = transport.line(completion.index)
             if let layer = unsafe line.layer {
-                unsafe sentSecured(line, layer, result: completion.result)
+                unsafe completeSecureSend(line, layer, result: completion.result)
             } else {
                 sent(line, result: completion.result)
             }

@@ -20,7 +20,7 @@ final class Certificates: Sendable {
         var context: TLSContext
         var tickets: TicketKeys
         var ticketsRenewedS: Int64
-        var endsS: Int64
+        var loaded: LoadedCertificate
         var files: [FileState]
         var warnedS: Int64 = 0
     }
@@ -48,48 +48,51 @@ final class Certificates: Sendable {
         self.log = log
         let tickets = TicketKeys(random: Randomness.bytes(TicketKeys.randomBytesCount))
         let files = source.fileStates()
-        let (context, endsS) = try source.load(tickets)
+        let loaded = try source.load()
+        let context = try loaded.context(tickets)
+        let endsS = loaded.identity.endsS
         let nowS = Int64(time(nil))
         state = Guarded(
             State(
-                context: context, tickets: tickets, ticketsRenewedS: nowS, endsS: endsS,
+                context: context, tickets: tickets, ticketsRenewedS: nowS, loaded: loaded,
                 files: files))
         log.info(
             "speaks TLS", ("certificate", source.name), ("days_left", Int((endsS - nowS) / 86_400)))
         warnOfEnd(nowS: nowS)
     }
 
-    /// Looks whether anything is to be renewed. With `isAsked` the files are read in any case.
-    func tend(isAsked: Bool = false) {
-        let nowS = Int64(time(nil))
-        let (before, tickets, renewedS) = state.withLock {
-            ($0.files, $0.tickets, $0.ticketsRenewedS)
-        }
+    /// Replaces an old ticket key, and loads files that have changed. With `isAsked` the files are
+    /// loaded in any case.
+    func tend(isAsked: Bool = false, nowS: Int64 = Int64(time(nil))) {
+        renewTicketKey(nowS: nowS)
         let files = source.fileStates()
-        let keysAreOld = nowS - renewedS >= Self.ticketKeyS
-        if isAsked || files != before || keysAreOld {
-            let newer =
-                keysAreOld
-                ? tickets.renewed(random: Randomness.bytes(TicketKeys.randomBytesCount)) : tickets
-            reload(
-                files, newer, renewedS: keysAreOld ? nowS : renewedS,
-                says: isAsked || files != before)
-        }
+        if isAsked || files != state.withLock({ $0.files }) { reload(files, nowS: nowS) }
         warnOfEnd(nowS: nowS)
     }
 
-    private func reload(_ files: [FileState], _ tickets: TicketKeys, renewedS: Int64, says: Bool) {
+    /// Reads no file, so it also works while the files are unusable.
+    private func renewTicketKey(nowS: Int64) {
+        let before = state.withLock { $0 }
+        guard nowS - before.ticketsRenewedS >= Self.ticketKeyS else { return }
+        let tickets = before.tickets.renewed(random: Randomness.bytes(TicketKeys.randomBytesCount))
+        guard let context = try? before.loaded.context(tickets) else { return }
+        state.withLock {
+            $0.context = context
+            $0.tickets = tickets
+            $0.ticketsRenewedS = nowS
+        }
+    }
+
+    private func reload(_ files: [FileState], nowS: Int64) {
         do throws(CertificateFailure) {
-            let (context, endsS) = try source.load(tickets)
+            let loaded = try source.load()
+            let context = try loaded.context(state.withLock { $0.tickets })
             state.withLock {
                 $0.context = context
-                $0.endsS = endsS
-                $0.tickets = tickets
-                $0.ticketsRenewedS = renewedS
+                $0.loaded = loaded
                 $0.files = files
             }
-            guard says else { return }
-            let days = Int((endsS - Int64(time(nil))) / 86_400)
+            let days = Int((loaded.identity.endsS - nowS) / 86_400)
             log.info("certificate loaded", ("certificate", source.name), ("days_left", days))
         } catch {
             // Between the writes of two files the key may belong to another certificate. The next look finds
@@ -103,11 +106,12 @@ final class Certificates: Sendable {
 
     private func warnOfEnd(nowS: Int64) {
         let endsS = state.withLock { state -> Int64? in
-            guard state.endsS - nowS < Self.warnBeforeEndS, nowS - state.warnedS >= 86_400 else {
+            let endsS = state.loaded.identity.endsS
+            guard endsS - nowS < Self.warnBeforeEndS, nowS - state.warnedS >= 86_400 else {
                 return nil
             }
             state.warnedS = nowS
-            return state.endsS
+            return endsS
         }
         guard let endsS else { return }
         log.warn(
@@ -122,7 +126,21 @@ struct CertificateFailure: Error, CustomStringConvertible {
     let description: String
 }
 
-/// What changes when a file is written or replaced.
+/// What the files held when they were last usable.
+private struct LoadedCertificate {
+    let identity: TLSIdentity
+    let clientAuthorities: [UInt8]?
+
+    func context(_ tickets: TicketKeys) throws(CertificateFailure) -> TLSContext {
+        do throws(TLSFailure) {
+            return try TLSContext(identity, tickets: tickets, clientAuthorities: clientAuthorities)
+        } catch {
+            throw CertificateFailure(description: "TLS: \(error)")
+        }
+    }
+}
+
+/// What changes when a file is written or replaced, or gets other permissions.
 private struct FileState: Equatable {
     var device: UInt = 0
     var node: UInt = 0
@@ -137,8 +155,8 @@ private struct FileState: Equatable {
         device = UInt(status.st_dev)
         node = UInt(status.st_ino)
         size = Int(status.st_size)
-        seconds = status.st_mtim.tv_sec
-        nanoseconds = status.st_mtim.tv_nsec
+        seconds = status.st_ctim.tv_sec
+        nanoseconds = status.st_ctim.tv_nsec
     }
 }
 
@@ -181,7 +199,7 @@ private struct Source: Sendable {
         return paths.map { FileState($0) }
     }
 
-    func load(_ tickets: TicketKeys) throws(CertificateFailure) -> (TLSContext, endsS: Int64) {
+    func load() throws(CertificateFailure) -> LoadedCertificate {
         let identity: TLSIdentity
         switch form {
         case .pem(let certificate, let key):
@@ -198,10 +216,7 @@ private struct Source: Sendable {
         }
         var authorities: [UInt8]?
         if let clientAuthorities { authorities = try read(clientAuthorities, "--tls-client-ca") }
-        let context = try named("TLS") { () throws(TLSFailure) in
-            try TLSContext(identity, tickets: tickets, clientAuthorities: authorities)
-        }
-        return (context, identity.endsS)
+        return LoadedCertificate(identity: identity, clientAuthorities: authorities)
     }
 
     private func read(_ path: String, _ option: String) throws(CertificateFailure) -> [UInt8] {

@@ -55,7 +55,7 @@ extension Transport {
                 return true
             }
             unsafe layer.pointee.sendWaits = true
-            return unsafe sendSecured(line, layer)
+            return unsafe flushEncrypted(line, layer)
         case .stream(let stream, let carrier):
             unsafe stream.send(bytes, count: count)
             awaitFrames(of: carrier)
@@ -71,7 +71,7 @@ extension Transport {
             // The goodbye must have left before the socket's direction ends.
             session.finish()
             unsafe layer.pointee.finishes = true
-            _ = unsafe sendSecured(line, layer)
+            _ = unsafe flushEncrypted(line, layer)
         case .stream(let stream, let carrier):
             stream.finishSending()
             awaitFrames(of: carrier)
@@ -132,7 +132,7 @@ extension Transport {
     // MARK: TLS
 
     /// Sends what has gathered, unless a send is in flight. True: the line's own send has left with it.
-    mutating func sendSecured(_ line: Line, _ layer: UnsafeMutablePointer<Layer>) -> Bool {
+    mutating func flushEncrypted(_ line: Line, _ layer: UnsafeMutablePointer<Layer>) -> Bool {
         guard case .secure(let session) = unsafe layer.pointee.kind else { return false }
         var hasLeft = false
         while unsafe !layer.pointee.isSending, let bytes = unsafe session.takeOutput() {
@@ -156,13 +156,13 @@ extension Transport {
     }
 
     /// The driver has sent encrypted bytes. True: the line's own send has left.
-    mutating func securedSent(_ line: Line, _ layer: UnsafeMutablePointer<Layer>) -> Bool {
+    mutating func releaseEncrypted(_ line: Line, _ layer: UnsafeMutablePointer<Layer>) -> Bool {
         guard case .secure(let session) = unsafe layer.pointee.kind else { return false }
         session.outputSent()
         unsafe layer.pointee.isSending = false
         let hasLeft = unsafe layer.pointee.coversSend
         unsafe layer.pointee.coversSend = false
-        return unsafe sendSecured(line, layer) || hasLeft
+        return unsafe flushEncrypted(line, layer) || hasLeft
     }
 
     // MARK: HTTP/2

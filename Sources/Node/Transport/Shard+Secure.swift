@@ -84,7 +84,7 @@ extension Shard {
         // The line may have ended within its own input; its bytes are the driver's again.
         unsafe session.receive(UnsafeRawBufferPointer(start: nil, count: 0))
         guard line.state == .open else { return }
-        if unsafe transport.sendSecured(line, layer) { sent(line, result: 0) }
+        if unsafe transport.flushEncrypted(line, layer) { sent(line, result: 0) }
         switch session.phase {
         case .handshake, .open: break
         case .ended: peerEnded(line, result: 0)
@@ -100,11 +100,11 @@ extension Shard {
     }
 
     /// The driver has sent what a layer gave it.
-    mutating func sentSecured(
+    mutating func completeSecureSend(
         _ line: Line, _ layer: UnsafeMutablePointer<Layer>, result: Int32
     ) {
         if result < 0 { return close(line) }
-        let hasLeft = unsafe transport.securedSent(line, layer)
+        let hasLeft = unsafe transport.releaseEncrypted(line, layer)
         if unsafe layer.pointee.closes, unsafe !layer.pointee.isSending { return close(line) }
         if hasLeft { sent(line, result: result) }
     }

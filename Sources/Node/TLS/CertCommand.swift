@@ -4,7 +4,7 @@ public import Options
 import TLS
 
 /// `needletail cert`: an authority of one's own and a certificate for this machine, as files.
-public enum CertificateFiles {
+public enum CertCommand {
     /// Prints what was made and how to use it. The result is the process's exit status.
     public static func make(_ request: CertRequest, p12Password: String) -> Int32 {
         do {

@@ -1,0 +1,30 @@
+import Foundation
+import Options
+import TLS
+import Testing
+
+@testable import Node
+
+@Suite("The node's certificate") struct CertificateTests {
+    @Test func `ticket keys are replaced also while the files are unusable`() throws {
+        let folder = NSTemporaryDirectory() + "needletail-" + UUID().uuidString
+        defer { try? FileManager.default.removeItem(atPath: folder) }
+        let files = ["--tls-cert", folder + "/cert.pem", "--tls-key", folder + "/key.pem"]
+        guard case .cert(let request) = try read(["cert", "--out", folder]),
+            case .serve(let configuration) = try read(files)
+        else { throw CancellationError() }
+        #expect(CertCommand.make(request, p12Password: "") == 0)
+        let certificates = try #require(
+            try Certificates.open(configuration, log: Log(level: .error, format: .text)))
+        let first = certificates.context
+        try FileManager.default.removeItem(atPath: folder + "/key.pem")
+        certificates.tend()
+        #expect(certificates.context === first)
+        certificates.tend(nowS: Int64(time(nil)) + 13 * 3600)
+        #expect(certificates.context !== first)
+    }
+
+    private func read(_ words: [String]) throws -> Invocation {
+        try Invocation.read(words, environment: { _ in nil })
+    }
+}
