@@ -14,6 +14,8 @@ extension Shard {
     /// The shard that has a key.
     mutating func shard(of key: UnsafeRawBufferPointer, in table: TableNumber) -> Int {
         guard unsafe state.pointee.shardCount > 1 else { return number }
+        // No record has such a name, and hashing megabytes would hold the shard up.
+        guard key.count <= Key.bytesMax else { return 0 }
         let slot = unsafe Slot.of(key, offset: store.tables[table].slotOffset)
         return unsafe Slot.shard(ofGroup: Slot.group(slot), shards: state.pointee.shardCount)
     }

@@ -1,3 +1,4 @@
+import Glibc
 import Keyspace
 import Machine
 import Wire
@@ -134,17 +135,23 @@ enum PartStep: UInt8 {
 
     init(capacity: Int) {
         self.capacity = capacity
-        unsafe bytes = .allocate(capacity: capacity)
+        unsafe bytes = Self.resized(nil, to: capacity)
     }
 
-    deinit { unsafe bytes.deallocate() }
+    deinit { unsafe free(bytes) }
 
     mutating func grow(to capacity: Int) {
-        let larger = UnsafeMutablePointer<UInt8>.allocate(capacity: capacity)
-        unsafe larger.update(from: bytes, count: count)
-        unsafe bytes.deallocate()
-        unsafe bytes = unsafe larger
+        unsafe bytes = Self.resized(bytes, to: capacity)
         self.capacity = capacity
+    }
+
+    /// `realloc` moves the pages of a large block. A copy of megabytes would hold the shard up.
+    private static func resized(
+        _ bytes: UnsafeMutablePointer<UInt8>?, to capacity: Int
+    ) -> UnsafeMutablePointer<UInt8> {
+        let block = unsafe realloc(bytes, capacity)
+        invariant(unsafe block != nil, "no memory for a command of \(capacity) bytes")
+        return unsafe block.unsafelyUnwrapped.assumingMemoryBound(to: UInt8.self)
     }
 }
 

@@ -83,7 +83,7 @@ extension Shard {
             return true
         }
         var isLocal = !hasLocks
-        for place in 1..<words.count {
+        for place in 1..<words.count where unsafe words[place].count <= Key.bytesMax {
             if unsafe shard(of: words[place], in: context.table) != number { isLocal = false }
         }
         guard isLocal else {
