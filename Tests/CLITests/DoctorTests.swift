@@ -42,6 +42,11 @@ import Testing
         #expect(Diagnosis.findings(silent).first?.cures.count == 3)
     }
 
+    @Test func `a proxy that answers for a stopped node is not taken for a stream`() {
+        let away = seen([(2, head + "Content-Length: 13\r\n\r\nretry: 1000\n\n")], atMs: 3000)
+        #expect(Diagnosis.text(away).contains("is the node running?"))
+    }
+
     @Test func `compression is found`() {
         let packed = seen(
             [(10, head + "Content-Encoding: gzip\r\ncf-ray: 1\r\n\r\n\u{1F}")] + beats)

@@ -64,7 +64,12 @@ enum Diagnosis {
         switch seen.status {
         case 200:
             let type = seen.fields["content-type"] ?? "nothing"
-            guard !type.hasPrefix("text/event-stream") else { return nil }
+            if type.hasPrefix("text/event-stream") {
+                guard seen.hasLength else { return nil }
+                return Finding(
+                    what: "The proxy answered in the node's place, with a reply that ends at once: "
+                        + "is the node running?")
+            }
             return Finding(
                 what:
                     "The reply is \(type), no stream. Ask for /TABLE/subscribe/KEY, and look whether the "

@@ -67,7 +67,9 @@ enum Doctor {
         guard link.send(Array(request.utf8)) else {
             return .failure(LinkFailure("the connection was closed before the request was sent"))
         }
-        Program.printError("Watching \(address.authority)\(address.target) for \(seconds) s.")
+        // The query may hold a token.
+        let path = address.target.prefix { $0 != "?" }
+        Program.printError("Watching \(address.authority)\(path) for \(seconds) s.")
         var observer = ReplyObserver()
         while true {
             let leftMs = startMs + 1000 * seconds - nowMs()
@@ -81,7 +83,9 @@ enum Doctor {
                 }
                 // A reply that is no stream has said all with its head.
                 let status = observer.observation.status
-                if status != 0, status != 200 { return .success(observer.observation) }
+                if status != 0, status != 200 || observer.observation.hasLength {
+                    return .success(observer.observation)
+                }
             case .closed(let why):
                 guard observer.observation.status != 0 else { return .failure(LinkFailure(why)) }
                 observer.end(.ended(atMs: atMs), atMs: atMs)

@@ -19,6 +19,9 @@ struct Observation: Equatable {
     var saidBye = false
     /// How long the stream was watched.
     var watchedMs = 0
+
+    /// A stream has no length.
+    var hasLength: Bool { fields["content-length"] != nil }
 }
 
 /// Takes the bytes of a reply as they arrive, and notes what matters.

@@ -60,7 +60,7 @@ struct LoginReply {
                 case .open: Self.error("The secret is wrong: this name has another")
                 case .local:
                     Self.error(
-                        "The secret is wrong. New names are for requests from the node's own machine"
+                        "The name or the secret is wrong. Make new accounts with curl on the node's own machine"
                     )
                 case .closed:
                     Self.error(

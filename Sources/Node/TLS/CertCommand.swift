@@ -55,6 +55,7 @@ public enum CertCommand {
               Debian, Ubuntu   sudo cp \(directory)/ca.pem /usr/local/share/ca-certificates/needletail.crt
                                sudo update-ca-certificates
               macOS            sudo security add-trusted-cert -d -k /Library/Keychains/System.keychain \(directory)/ca.pem
+              Chrome on Linux  certutil -d sql:$HOME/.pki/nssdb -A -t C,, -n needletail -i \(directory)/ca.pem
               Firefox          Settings, Certificates, View, Authorities, Import: \(directory)/ca.pem
             Keep \(directory)/ca-key.pem to yourself: whoever has it can sign for any site.
             """)

@@ -229,7 +229,7 @@ extension Shard {
         guard work.asker.isSignedIn else {
             return .error(
                 .unauthorized,
-                "This table is not public: log in with POST /auth/NAME and send the token as Authorization: Bearer TOKEN"
+                "This table is not public: send Authorization: Bearer TOKEN, from POST /auth/NAME or, if its rule is granted, one whose read list names the key"
             )
         }
         return .error(.forbidden, Self.mayNotRead(rules, work.asker))
