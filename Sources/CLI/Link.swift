@@ -107,7 +107,7 @@ final class Link {
     }
 
     /// What comes next, within a time (negative: whenever).
-    func nextReply(withinMs limit: Int32 = -1) -> Heard {
+    func receive(withinMs limit: Int32 = -1) -> Heard {
         var wanted = [
             pollfd(fd: fd, events: Int16(POLLIN), revents: 0),
             pollfd(fd: Interrupt.descriptor, events: Int16(POLLIN), revents: 0),

@@ -38,7 +38,7 @@ struct Pipe {
             }
             guard let sent = link.sendSome(unsent) else { return ended("the connection is lost") }
             unsent = unsent.dropFirst(sent)
-            switch link.nextReply(withinMs: unsent.isEmpty && hasEnded ? -1 : 0) {
+            switch link.receive(withinMs: unsent.isEmpty && hasEnded ? -1 : 0) {
             case .bytes(let bytes): parser.feed(bytes)
             case .nothing: if sent == 0 { link.waitToSend() }
             case .closed(let why): return ended(why)

@@ -177,7 +177,7 @@ struct Session {
                 return .lost("Protocol error, \(what)")
             case .needMore: break
             }
-            switch link.nextReply() {
+            switch link.receive() {
             case .bytes(let bytes): parser.feed(bytes)
             case .nothing: continue
             case .interrupted: return .interrupted

@@ -47,7 +47,7 @@ struct Watch {
         var body = BodyReader()
         var isBody = false
         while true {
-            switch link.nextReply() {
+            switch link.receive() {
             case .interrupted: return .told
             case .nothing: continue
             case .closed(let why): return isBody ? .broken(why) : .refused(noAnswer)

@@ -19,12 +19,12 @@ LIMIT = 20
 class Browser:
     """One Chromium, its pages as sessions of one DevTools connection."""
 
-    async def start(self):
+    async def start(self, *flags):
         self.directory = tempfile.mkdtemp(prefix="needletail-chromium-")
         self.process = subprocess.Popen(
             ["chromium", "--headless=new", "--no-sandbox", "--disable-gpu",
              "--disable-dev-shm-usage", "--no-first-run", "--window-size=900,700",
-             "--remote-debugging-port=0", f"--user-data-dir={self.directory}", "about:blank"],
+             "--remote-debugging-port=0", f"--user-data-dir={self.directory}", *flags, "about:blank"],
             stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         place = pathlib.Path(self.directory) / "DevToolsActivePort"
         for _ in range(600):
@@ -60,11 +60,10 @@ class Browser:
         assert "error" not in answer, answer
         return answer["result"]
 
-    async def open(self, url):
-        """A page in a window that shares nothing with the others."""
-        context = (await self.call("Target.createBrowserContext"))["browserContextId"]
-        target = (await self.call(
-            "Target.createTarget", url="about:blank", browserContextId=context))["targetId"]
+    async def open(self, url, is_private=True):
+        """A page in a window that shares nothing with the others, or in another tab of the first window."""
+        context = await self.call("Target.createBrowserContext") if is_private else {}
+        target = (await self.call("Target.createTarget", url="about:blank", **context))["targetId"]
         session = (await self.call(
             "Target.attachToTarget", targetId=target, flatten=True))["sessionId"]
         page = Page(self, session)

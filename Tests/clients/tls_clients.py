@@ -1,17 +1,25 @@
 """Clients that speak TLS and HTTP/2, unchanged, against a node with a certificate of `needletail cert`."""
+import asyncio
 import json
 import os
 import shutil
+import signal
 import ssl
 import subprocess
 import tempfile
+import time
 
 from node import Node, name_of, report
 
 LIMIT = 20
 folder = tempfile.mkdtemp(prefix="needletail-tls-")
-subprocess.run([os.environ["NEEDLETAIL_BINARY"], "cert", "--out", folder], check=True,
-               stdout=subprocess.DEVNULL)
+
+
+def make_certificate():
+    subprocess.run([os.environ["NEEDLETAIL_BINARY"], "cert", "--out", folder], check=True, stdout=subprocess.DEVNULL)
+
+
+make_certificate()
 authority = folder + "/ca.pem"
 node = Node("--shards", "2", "--tls-cert", folder + "/cert.pem", "--tls-key", folder + "/key.pem")
 token = node.token("alice")
@@ -70,6 +78,36 @@ def httpx_with_pythons_h2():
         assert client.get(f"https://localhost:{node.port}/t/key/none").status_code == 404
 
 
+def forty_tabs_of_one_host_are_all_live():
+    from browser import Browser
+
+    async def play():
+        # One process for all tabs, to spare the machine. They share their connections in any case.
+        browser = await Browser().start("--ignore-certificate-errors", "--process-per-site")
+        try:
+            tabs = [await browser.open(f"https://localhost:{node.port}/health", is_private=False) for _ in range(40)]
+            for tab in tabs:
+                await tab.run("new EventSource('/t/subscribe/tabs').onmessage = (event) => window.last = event.data")
+            node.put("/t/key/tabs", "to all tabs", token)
+            for tab in tabs:
+                await tab.until("window.last?.includes('to all tabs')")
+        finally:
+            browser.stop()
+    asyncio.run(play())
+
+
+def no_request_is_lost_while_the_certificate_is_renewed():
+    with subprocess.Popen(["h2load", "-D", "2", "-c", "8", "-m", "4", f"https://localhost:{node.port}/t/key/a"],
+                          stdout=subprocess.PIPE, text=True) as load:
+        while load.poll() is None:
+            make_certificate()
+            node.process.send_signal(signal.SIGHUP)
+            curl_over_tls_and_http2()
+            time.sleep(0.1)
+        text = load.stdout.read()
+    assert " 0 failed, 0 errored" in text and " 0 succeeded" not in text, text
+
+
 def can_import(*names):
     try:
         for name in names:
@@ -81,7 +119,9 @@ def can_import(*names):
 
 tests = [(curl_over_tls_and_http2, shutil.which("curl")), (curl_sends_a_long_body_over_http2, shutil.which("curl")),
          (redis_cli_over_tls, shutil.which("redis-cli")), (redis_py_over_tls, can_import("redis")),
-         (httpx_with_pythons_h2, can_import("httpx", "h2"))]
+         (httpx_with_pythons_h2, can_import("httpx", "h2")),
+         (forty_tabs_of_one_host_are_all_live, shutil.which("chromium") and can_import("websockets")),
+         (no_request_is_lost_while_the_certificate_is_renewed, shutil.which("h2load"))]
 try:
     for test, is_there in tests:
         if not is_there:

@@ -74,7 +74,7 @@ enum Doctor {
         while true {
             let leftMs = startMs + 1000 * seconds - nowMs()
             guard leftMs > 0 else { break }
-            let heard = link.nextReply(withinMs: Int32(clamping: leftMs))
+            let heard = link.receive(withinMs: Int32(clamping: leftMs))
             let atMs = nowMs() - startMs
             switch heard {
             case .bytes(let bytes):
