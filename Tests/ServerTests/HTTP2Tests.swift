@@ -143,6 +143,37 @@ import Testing
         #expect(server.figures.residentKiB < before + 20_000)
     }
 
+    /// Opens a thousand streams whose replies can never be sent.
+    private func hold(
+        _ server: Server, _ ask: (HTTP2Client) -> Int32
+    ) throws -> HTTP2Link {
+        let link = try link(server)
+        #expect(try link.ask("GET", "/health").status == "200")
+        var window = nghttp2_settings_entry(
+            settings_id: Int32(NGHTTP2_SETTINGS_INITIAL_WINDOW_SIZE.rawValue), value: 0)
+        nghttp2_submit_settings(link.http.handle, 0, &window, 1)
+        for _ in 0..<1000 { _ = ask(link.http) }
+        try link.client.send(link.http.output())
+        return link
+    }
+
+    @Test func `thousands of lists that nobody reads neither end the node nor keep others out`()
+        throws
+    {
+        let server = try NodeShape(io: .epoll, shards: 2).start(["--client-memory", "64MiB"])
+        #expect(try RESPCaller(server).ask("SET", "k", "v") == "OK")
+        let links = try (0..<12).map { _ in try hold(server) { $0.ask("GET", "/default/keys") } }
+        for _ in 0..<4 { #expect(try server.connect().ask("GET", "/health").status == 200) }
+        withExtendedLifetime(links) {}
+    }
+
+    @Test func `long heads of requests that never end count as bodies do`() throws {
+        let server = try Server.start(["--body-budget", "8MiB"])
+        let fields = Array(repeating: ("x", String(repeating: "a", count: 2900)), count: 4)
+        let link = try hold(server) { $0.ask("PUT", "/t/key/k", fields, body: [], ends: false) }
+        #expect(try link.runs { $0.replies.values.contains { $0.status == "503" } })
+    }
+
     /// Its last request must not be read again from a buffer that others use by then.
     @Test(arguments: IODriver.allCases)
     func `a refused client gets nothing of what others send`(_ io: IODriver) throws {

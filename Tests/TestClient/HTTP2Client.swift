@@ -189,7 +189,7 @@ final class Fields {
 /// An HTTP/2 connection to a server under test, in the clear (by prior knowledge) or over TLS.
 public final class HTTP2Link {
     public let http = HTTP2Client()
-    private let client: Client
+    public let client: Client
 
     public init(_ client: Client) { self.client = client }
 

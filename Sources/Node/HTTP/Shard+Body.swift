@@ -28,11 +28,14 @@ extension Shard {
                 let body = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
                 return unsafe answer(line, Request(head: http.head, bytes: bytes, body: body))
             }
-            if bytes.count == headCount {
-                var writer = writer(line)
-                writer.write(HTTPReplyHead.continueLine)
-                commit(line, writer)
-            }
+        }
+        guard Self.countedBytes(ofHead: headCount) == 0 || reserveBody(headCount) else {
+            return refuseBody(line)
+        }
+        if unsafe http.head.pointee.expectsContinue, bytes.count == headCount {
+            var writer = writer(line)
+            writer.write(HTTPReplyHead.continueLine)
+            commit(line, writer)
         }
 
         let headBytes = UnsafeMutablePointer<UInt8>.allocate(capacity: headCount)
@@ -115,9 +118,7 @@ extension Shard {
             capacity = min(capacity, max(Int(length), needed))
         }
         if !reserveBody(capacity - before) {
-            refuse(
-                line, .serviceUnavailable,
-                "Too many request bodies are arriving at once: try again")
+            refuseBody(line)
             return false
         }
         let larger = unsafe realloc(request.pointee.body, capacity)
@@ -126,6 +127,13 @@ extension Shard {
         unsafe request.pointee.bodyCapacity = capacity
         return true
     }
+
+    private mutating func refuseBody(_ line: Line) {
+        refuse(line, .serviceUnavailable, "Too many request bodies are arriving at once: try again")
+    }
+
+    /// A long head counts like a body: over HTTP/2 a few bytes repeat one on each stream.
+    private static func countedBytes(ofHead count: Int) -> Int { count > 1024 ? count : 0 }
 
     /// The body is complete: answers the request.
     private mutating func complete(_ line: Line) {
@@ -148,7 +156,8 @@ extension Shard {
         guard let request = unsafe line.arriving else { return }
         unsafe line.arriving = nil
         if line.phase == .body { line.phase = .head }
-        unsafe state.pointee.releaseBody(request.pointee.bodyCapacity)
+        let head = Self.countedBytes(ofHead: unsafe Int(request.pointee.head.headByteCount))
+        unsafe state.pointee.releaseBody(head + request.pointee.bodyCapacity)
         unsafe request.pointee.headBytes.deallocate()
         unsafe free(request.pointee.body)
         unsafe request.deinitialize(count: 1)

@@ -63,10 +63,14 @@ extension Shard {
     /// Continues as far as the pages and the client's reading allow.
     mutating func continueListing(_ line: Line, _ listing: UnsafeMutablePointer<Listing>) {
         guard unsafe fillPages(line, listing) else { return }
-        if unsafe listing.pointee.stage == .begun, unsafe !answerBegins(line, listing) { return }
         // The reply to a WebSocket is gathered first, so it needs no room in the connection's
         // output yet.
         let isMessage = unsafe listing.pointee.question != nil
+        if unsafe listing.pointee.stage == .begun {
+            // Others may have taken the room while a page was on its way.
+            guard isMessage || hasReplyRoom(line) else { return makeRunnable(line) }
+            guard unsafe answerBegins(line, listing) else { return }
+        }
         while isMessage || line.blockCount < ShardSettings.streamBlocksMax {
             guard isMessage || hasReplyRoom(line) else { return makeRunnable(line) }
             guard unsafe fillPages(line, listing) else { return }

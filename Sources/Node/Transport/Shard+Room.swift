@@ -137,7 +137,15 @@ extension Shard {
             earliest = line.deadlineMs
             worst = number
         }
-        if let worst { close(transport.line(worst)) }
+        guard let worst else { return }
+        let line = transport.line(worst)
+        // An HTTP/2 client opens streams faster than they could be closed one by one.
+        if wantsBlocks, let layer = unsafe line.layer,
+            case .stream(_, let carrier) = unsafe layer.pointee.kind
+        {
+            return close(transport.line(carrier))
+        }
+        close(line)
     }
 
     /// Whether a connection's output is more than what every connection may have.
