@@ -188,9 +188,11 @@ void luaK_concat (FuncState *fs, int *l1, int l2) {
     *l1 = l2;
   else {
     int list = *l1;
-    int next;
-    while ((next = getjump(fs, list)) != NO_JUMP)  /* find last element */
+    int next, links = 0;
+    while ((next = getjump(fs, list)) != NO_JUMP) {  /* find last element */
+      if (++links > 500) luaX_syntaxerror(fs->ls, "control structure too long");  /* nt: quadratic */
       list = next;
+    }
     fixjump(fs, list, l2);
   }
 }

@@ -325,7 +325,7 @@ static const char *pack(lua_State *L, script *s) {
     }
     all = (all + 7) & ~(size_t)7;
     s->out.count = 0;
-    char *to = all < UINT32_MAX ? bytes_room(&s->out, all) : NULL;
+    char *to = all <= s->used_max ? bytes_room(&s->out, all) : NULL;
     if (!to) luaL_error(L, "not enough memory");
     memset(to + all - 8, 0, 8);
     uint64_t words = (uint64_t)count;
@@ -344,7 +344,8 @@ static const char *pack(lua_State *L, script *s) {
     return NULL;
 }
 
-static int command(lua_State *L, int raises) {
+// With `asks` the node only answers whether the command would be allowed.
+static int command(lua_State *L, int raises, int asks) {
     script *s = script_of(L);
     if (s->is_registering) {
         return fail(L, 1, "ERR redis.call/pcall can only be called inside a script invocation");
@@ -352,20 +353,18 @@ static int command(lua_State *L, int raises) {
     const char *wrong = pack(L, s);
     if (wrong) return fail(L, raises, wrong);
     s->reply = NULL;
+    s->asks = asks;
     script_leave(s, SCRIPT_CALLS);
     int is_error = s->reply && *s->reply == '-';
     push_reply(L, s->reply ? s->reply : "", s->reply_count);
     return is_error && raises ? lua_error(L) : 1;
 }
 
-static int redis_call(lua_State *L) { return command(L, 1); }
-static int redis_pcall(lua_State *L) { return command(L, 0); }
+static int redis_call(lua_State *L) { return command(L, 1, 0); }
+static int redis_pcall(lua_State *L) { return command(L, 0, 0); }
 
 static int redis_acl_check_cmd(lua_State *L) {
-    script *s = script_of(L);
-    s->asks = 1;
-    command(L, 0);
-    s->asks = 0;
+    command(L, 0, 1);
     if (lua_istable(L, -1)) return lua_error(L);
     lua_pushboolean(L, lua_tonumber(L, -1) != 0);
     return 1;

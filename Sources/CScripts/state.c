@@ -28,7 +28,7 @@ enum { STACK_BYTES = 2 << 20, GUARD_BYTES = 1 << 16 };
 #endif
 
 // The hook looks at the clock after so many instructions: every 20 to 100 microseconds.
-enum { HOOK_STEPS = 5000 };
+enum { HOOK_STEPS = 200 };
 
 // MARK: Stacks
 
@@ -324,7 +324,8 @@ script *script_new(size_t bytes_max) {
         script_free(s);
         return NULL;
     }
-    lua_sethook(s->L, hook, LUA_MASKCOUNT, HOOK_STEPS);
+    // At each call, too: one call of a library may work through megabytes.
+    lua_sethook(s->L, hook, LUA_MASKCOUNT | LUA_MASKCALL, HOOK_STEPS);
     return s;
 }
 

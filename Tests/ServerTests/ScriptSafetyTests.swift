@@ -98,6 +98,13 @@ import Wire
         ("return #('x'):rep(2000000000)", "-ERR"),
         ("local t = {} while true do t[#t + 1] = ('x'):rep(100000) .. #t end", "-ERR"),
         ("return {pcall(string.rep, 'x', 2000000000)}", "[nil not enough memory]"),
+        (
+            "local s, t = ('x'):rep(2^20), {} for i = 1, 600 do t[i] = s end return {pcall(redis.acl_check_cmd, unpack(t))}",
+            "[nil not enough memory]"
+        ),
+        // A question that has failed must not turn later commands into questions.
+        ("redis.call('set', 'k', 'written') return redis.call('get', 'k')", "written"),
+        ("return loadstring('local a return ' .. ('a and '):rep(9999) .. 'a') == nil", "1"),
         // A number of parameters that are never given.
         (
             "local f = loadstring('local ' .. ('a,'):rep(190) .. 'b = ... return b') return f(1)",

@@ -138,6 +138,9 @@ extension Shard {
     /// Where a request's token is: in its field, or in `?access_token=`.
     private func tokenPlace(in raw: UnsafeRawBufferPointer) -> Range<Int>? {
         let head = unsafe http.head
+        if let field = unsafe head.pointee.range(.xAPIKey) {
+            return Int(field.start)..<Int(field.end)
+        }
         if let field = unsafe head.pointee.range(.authorization) {
             let value = unsafe raw.bytes.extracting(Int(field.start)..<Int(field.end))
             guard case .bearer(let place) = AuthorizationHeader.parse(value) else { return nil }

@@ -6,6 +6,10 @@ import Wire
 extension Shard {
     /// `POST /cluster/join`. The cluster's thread answers; a node that was alone starts it now.
     mutating func routeJoin(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        // Anybody may send this, and it waits in a queue before its seal is checked.
+        guard unsafe request.body.count <= 8 * 1024 else {
+            return replyError(line, shape, .contentTooLarge, "A request to join has at most 8 KiB")
+        }
         guard !isLoading else { return replyLoading(line, shape) }
         guard store.peers.exchange.start() else {
             return replyError(

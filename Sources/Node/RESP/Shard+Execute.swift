@@ -118,7 +118,7 @@ extension Shard {
         case .command, .info, .config, .time, .bgsave, .lastsave, .bgrewriteaof, .role,
             .replicaof, .slaveof, .cluster, .wait:
             serverCommand(facts, words, into: &out)
-        case .script: scriptCommand(words, into: &out)
+        case .script: scriptCommand(words, context.asker, into: &out)
         case .function: functionCommand(words, into: &out)
         case .multi, .exec, .discard, .watch, .unwatch, .subscribe, .unsubscribe, .psubscribe,
             .punsubscribe, .ssubscribe, .sunsubscribe, .hello, .auth, .select, .quit, .reset,

@@ -178,7 +178,7 @@ extension Shard {
             if onlyNew { out.integer(0) } else { out.ok() }
             return false
         }
-        if onlyNew, unsafe isThere(target, context.table) {
+        if onlyNew, unsafe isThere(target, context) {
             out.integer(0)
             return false
         }
@@ -279,7 +279,7 @@ extension Shard {
             out.integer(walk.isChanging ? 1 : 0)
             return true
         }
-        if !walk.isChanging, !replaces, unsafe isThere(words[2], target.table) {
+        if !walk.isChanging, !replaces, unsafe isThere(words[2], target) {
             out.integer(0)
             return true
         }
@@ -296,7 +296,7 @@ extension Shard {
         let key = unsafe words[1]
         let found = unsafe look(key, context, into: &out)
         if case .refused = found { return }
-        guard case .record(let record) = found, unsafe !isThere(key, target.table) else {
+        guard case .record(let record) = found, unsafe !isThere(key, target) else {
             return out.integer(0)
         }
         guard unsafe mayOverwrite(key, context) else { return out.error(Self.noPermission) }

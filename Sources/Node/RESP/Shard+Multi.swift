@@ -141,8 +141,12 @@ extension Shard {
         return trace.isThere ? nil : 0
     }
 
-    mutating func isThere(_ key: UnsafeRawBufferPointer, _ table: TableNumber) -> Bool {
-        unsafe store.keyspace.get(Key(table, key, store.keyspace.hashing), at: turn.wallMs) != nil
+    /// Whether the target of a write exists. A key that the client may not write counts as absent, so
+    /// that the write is refused alike in both cases.
+    mutating func isThere(_ key: UnsafeRawBufferPointer, _ context: RESPContext) -> Bool {
+        guard unsafe writing(context.table, context.asker).admits(key) else { return false }
+        let key = unsafe Key(context.table, key, store.keyspace.hashing)
+        return store.keyspace.get(key, at: turn.wallMs) != nil
     }
 
     // MARK: EXEC

@@ -566,7 +566,7 @@ extension Shard {
         case .databases: out.bulk(DatabaseFigures.text(databaseFigures()))
         case .check, .allow:
             for place in stride(from: 1, to: words.count, by: Int(facts.keyStep)) {
-                if facts.command == .msetnx, unsafe isThere(words[place], context.table) {
+                if facts.command == .msetnx, unsafe isThere(words[place], context) {
                     return out.integer(0)
                 }
                 guard unsafe mayOverwrite(words[place], context) else {
@@ -598,7 +598,7 @@ extension Shard {
             writeBlock(record, into: &out)
         case .restore:
             if unsafe words[3][0] == UInt8(ascii: "0"),
-                unsafe isThere(words[1], context.table)
+                unsafe isThere(words[1], context)
             {
                 return out.integer(0)
             }

@@ -40,7 +40,7 @@ extension Shard {
             }
             place += 1
         }
-        if !replaces, unsafe isThere(words[1], context.table) {
+        if !replaces, unsafe isThere(words[1], context) {
             return out.error("BUSYKEY Target key name already exists.")
         }
         guard let ttl = unsafe integer(words[2], into: &out) else { return }

@@ -72,7 +72,7 @@ extension Shard {
         let count = unsafe resp.pointee.members.count
         let value = unsafe Value(resp.pointee.members.kind, resp.pointee.members.value)
         if count == 0 {
-            let wasThere = unsafe isThere(key, context.table)
+            let wasThere = unsafe isThere(key, context)
             if unsafe !wasThere
                 || write(command(.delete, key, context), context, .del, into: &out)
             {

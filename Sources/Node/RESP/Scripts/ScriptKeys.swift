@@ -4,7 +4,7 @@ import Wire
 ///
 /// Such a script locks its keys. Any other one locks everything, since it may name a key that somebody else
 /// has locked when it has already written, and then it could neither wait nor go back. So a text that is not
-/// understood counts as undeclared: it runs as well, only alone. See docs/decisions/0021.
+/// understood counts as undeclared: it runs as well, only alone. See docs/decisions/0020.
 struct ScriptKeys {
     private enum Token: Equatable {
         case name(String)
@@ -19,6 +19,8 @@ struct ScriptKeys {
     /// Local variables that only ever hold an element of KEYS.
     private var aliases: Set<String> = []
 
+    /// The search takes quadratic time at worst, so a longer script counts as undeclared.
+    private static let tokensMax = 2048
     /// Names by which a script could reach `redis` unseen.
     private static let hidden: Set<String> = ["_G", "getfenv", "setfenv", "load", "loadstring"]
     /// Commands without keys that touch no record.
@@ -29,7 +31,7 @@ struct ScriptKeys {
     ]
 
     static func areDeclared(in text: [UInt8]) -> Bool {
-        guard let tokens = tokens(of: text) else { return false }
+        guard let tokens = tokens(of: text), tokens.count <= tokensMax else { return false }
         var script = ScriptKeys(tokens: tokens)
         script.findAliases()
         return script.namesOnlyDeclaredKeys

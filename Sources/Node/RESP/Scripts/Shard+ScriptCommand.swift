@@ -1,10 +1,11 @@
+import Keyspace
 import Machine
 import Synchronization
 import Wire
 
 /// SCRIPT: the scripts that the node knows.
 extension Shard {
-    mutating func scriptCommand(_ words: RESPWords, into out: inout RESPWriter) {
+    mutating func scriptCommand(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter) {
         let name = unsafe words[1]
         guard let row = unsafe subcommand(.script, name) else {
             return unsafe unknownSubcommand(.script, name, into: &out)
@@ -13,7 +14,7 @@ extension Shard {
             return unsafe wrongSubcommandArity(.script, name, into: &out)
         }
         switch row.name {
-        case "load": loadScript(words, into: &out)
+        case "load": loadScript(words, asker, into: &out)
         case "exists":
             out.array(words.count - 2)
             for place in 2..<words.count {
@@ -37,14 +38,16 @@ extension Shard {
         }
     }
 
-    private mutating func loadScript(_ words: RESPWords, into out: inout RESPWriter) {
+    private mutating func loadScript(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter)
+    {
         let text = unsafe Array(words[2])
         if let mistake = ScriptMachine.mistake(in: text) {
             out.begin(error: "ERR Error compiling script (new function): ")
             out.add(mistake)
             return out.endLine()
         }
-        switch addScript(text, isLoaded: true) {
+        // A user's script may be dropped like one of EVAL: else one user could fill the store for all.
+        switch addScript(text, isLoaded: asker.mayAdminister || !asker.isSignedIn) {
         case .success(let known): unsafe known.name.digits.withUnsafeBytes { unsafe out.bulk($0) }
         case .failure(let mistake):
             out.begin(error: "")

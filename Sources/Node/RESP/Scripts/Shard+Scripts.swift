@@ -344,6 +344,9 @@ extension Shard {
             return .refused("Write commands are not allowed from read-only scripts.")
         }
         guard hasStorableKeys(facts, words) else { return .refused("a key is 1 to 1024 bytes") }
+        for place in 1..<words.count where unsafe words[place].count > settings.valueBytesMax {
+            return .refused("an argument has at most --max-value bytes")
+        }
         guard hasShortNames(facts, words) else {
             return .refused("a channel or a pattern has at most 1024 bytes")
         }

@@ -130,7 +130,7 @@ extension Shard {
             }
             let isMade = unsafe key.withUnsafeBytes { key in
                 guard unsafe shard(of: key, in: context.table) == self.number,
-                    unsafe !isThere(key, context.table)
+                    unsafe !isThere(key, context)
                 else { return true }
                 return unsafe value.withUnsafeBytes {
                     let command = unsafe command(.put, key, context, value: Value(.bytes, $0))

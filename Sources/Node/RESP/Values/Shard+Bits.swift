@@ -211,6 +211,9 @@ extension Shard {
 
     // MARK: BITOP
 
+    /// They are combined in one turn, while other clients wait.
+    private static var combinedBytesMax: Int { 64 << 20 }
+
     private mutating func combineBits(
         _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
     ) {
@@ -233,6 +236,9 @@ extension Shard {
                 result = unsafe Array(text)
                 if isNot { for at in result.indices { result[at] = ~result[at] } }
                 continue
+            }
+            guard (words.count - 3) * max(text.count, result.count) <= Self.combinedBytesMax else {
+                return out.error("ERR BITOP combines at most 64 MiB: name fewer keys at once")
             }
             let common = min(text.count, result.count)
             if text.count > result.count {
@@ -259,7 +265,7 @@ extension Shard {
         into out: inout RESPWriter
     ) {
         guard !result.isEmpty else {
-            if unsafe isThere(key, context.table),
+            if unsafe isThere(key, context),
                 unsafe !write(command(.delete, key, context), context, .del, into: &out)
             {
                 return

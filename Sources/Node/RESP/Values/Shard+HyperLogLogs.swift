@@ -99,10 +99,17 @@ extension Shard {
         }
     }
 
+    /// They are united in one turn, while other clients wait.
+    private static var unitedEstimatesMax: Int { 1024 }
+
     /// All estimates that a command names, as one; nil when the error has been written.
     private mutating func unite(
         _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
     ) -> HyperLogLog? {
+        guard words.count - 1 <= Self.unitedEstimatesMax else {
+            out.error("ERR PFCOUNT and PFMERGE take at most 1024 keys")
+            return nil
+        }
         var all = HyperLogLog()
         for place in 1..<words.count {
             var isThere = false

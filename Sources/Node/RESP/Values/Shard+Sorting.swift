@@ -13,17 +13,20 @@ extension Shard {
         guard let asked = sorting(facts.command, words, into: &out),
             let found = unsafe elements(of: words[1], context, into: &out)
         else { return }
+        var budget = SortBudget(bytes: 2 * settings.valueBytesMax)
         let order = SortOrder(asked, found.elements.count, isSet: found.kind == .set)
         guard
             let sorted = order.isKept
                 ? order.kept(found.elements)
-                : self.sorted(found.elements, asked, order, context, into: &out)
+                : self.sorted(found.elements, asked, order, &budget, context, into: &out)
         else { return }
         var results: [[UInt8]?] = []
         for element in sorted {
             if asked.gets.isEmpty { results.append(element) }
             for pattern in asked.gets {
-                guard let value = look(pattern, element, context, into: &out) else { return }
+                guard let value = look(pattern, element, &budget, context, into: &out) else {
+                    return
+                }
                 results.append(value.bytes)
             }
         }
@@ -62,7 +65,8 @@ extension Shard {
         _ kind: ValueKind, _ value: UnsafeRawBufferPointer, into out: inout RESPWriter
     ) -> (elements: [[UInt8]], kind: ValueKind)? {
         guard let elements = unsafe SortOrder.elements(kind, value) else {
-            out.error(Self.wrongType)
+            out.error(
+                [.list, .set, .sortedSet].contains(kind) ? SortBudget.refusal : Self.wrongType)
             return nil
         }
         return (elements, kind)
@@ -73,7 +77,7 @@ extension Shard {
         into out: inout RESPWriter
     ) {
         guard !elements.isEmpty else {
-            if unsafe isThere(key, context.table),
+            if unsafe isThere(key, context),
                 unsafe !write(command(.delete, key, context), context, .del, into: &out)
             {
                 return
@@ -107,7 +111,8 @@ extension Shard {
 
     /// nil: the error has been written.
     private mutating func sorted(
-        _ elements: [[UInt8]], _ asked: Sorting, _ order: SortOrder, _ context: RESPContext,
+        _ elements: [[UInt8]], _ asked: Sorting, _ order: SortOrder, _ budget: inout SortBudget,
+        _ context: RESPContext,
         into out: inout RESPWriter
     ) -> [[UInt8]]? {
         var all: [Weighed] = []
@@ -117,7 +122,9 @@ extension Shard {
             var one = Weighed(element: element)
             var weight: [UInt8]? = element
             if let pattern {
-                guard let value = look(pattern, element, context, into: &out) else { return nil }
+                guard let value = look(pattern, element, &budget, context, into: &out) else {
+                    return nil
+                }
                 weight = value.bytes
             }
             if order.isText {
@@ -152,6 +159,16 @@ extension Shard {
         }
         if asked.isDescending { all.sort { comes($1, $0) } } else { all.sort(by: comes) }
         return all[order.range].map(\.element)
+    }
+
+    private mutating func look(
+        _ pattern: SortPattern, _ element: [UInt8], _ budget: inout SortBudget,
+        _ context: RESPContext, into out: inout RESPWriter
+    ) -> (bytes: [UInt8]?, ())? {
+        guard let value = look(pattern, element, context, into: &out) else { return nil }
+        if budget.spend((value.bytes?.count ?? 0) + (pattern.field?.count ?? 0)) { return value }
+        out.error(SortBudget.refusal)
+        return nil
     }
 
     /// What a pattern stands for: a string, or a field of a hash. nil when the error has been written.
@@ -267,7 +284,10 @@ extension Shard {
                 return unsafe answered(transaction, number, refusal)
             }
             unsafe transaction.pointee.kept = unsafe transaction.pointee.parts[0].reply
-            let named = unsafe namedKeys(transaction.pointee.kept, context, words)
+            guard let named = unsafe namedKeys(transaction.pointee.kept, context, words) else {
+                return unsafe answered(
+                    transaction, number, Array("-\(SortBudget.refusal)\r\n".utf8))
+            }
             unsafe transaction.pointee.parts = named.map {
                 RESPTransaction.Part(shard: $0.shard, words: [])
             }
@@ -285,7 +305,7 @@ extension Shard {
             var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
             for place in 0..<words.count { unsafe all.append(Array(words[place])) }
             let kept = unsafe transaction.pointee.kept
-            let named = namedKeys(kept, context, words)
+            let named = namedKeys(kept, context, words) ?? []
             let replies = unsafe [kept] + transaction.pointee.parts.map(\.reply)
             for (keys, reply) in zip([[source]] + named.map(\.keys), replies) {
                 let blocks = unsafe reply.withUnsafeBytes { unsafe ReplyText.elements($0) }
@@ -305,10 +325,10 @@ extension Shard {
         }
     }
 
-    /// The keys that the patterns of a command name for a lent collection, by shard.
+    /// The keys that the patterns of a command name for a lent collection, by shard; nil: too many.
     private mutating func namedKeys(
         _ lent: [UInt8], _ context: RESPContext, _ words: RESPWords
-    ) -> [(shard: Int, keys: [[UInt8]])] {
+    ) -> [(shard: Int, keys: [[UInt8]])]? {
         let blocks = unsafe lent.withUnsafeBytes { unsafe ReplyText.elements($0) }
         guard let block = blocks.first,
             let value = unsafe block.withUnsafeBytes({ unsafe ReplyText.bulk($0) }),
@@ -318,12 +338,15 @@ extension Shard {
             })
         else { return [] }
         var named: [(shard: Int, keys: [[UInt8]])] = []
+        var budget = SortBudget(bytes: 2 * settings.valueBytesMax)
         var seen = Set([unsafe Array(words[1])])
         for place in 2..<max(2, words.count - 1)
         where unsafe words[place].isOption("by") || words[place].isOption("get") {
             let pattern = unsafe SortPattern(words[place + 1])
             for element in elements {
-                guard let key = pattern.key(for: element), seen.insert(key).inserted else {
+                let key = pattern.key(for: element)
+                guard budget.spend(key?.count ?? 0) else { return nil }
+                guard let key, seen.insert(key).inserted else {
                     continue
                 }
                 let shard = unsafe key.withUnsafeBytes {
@@ -337,6 +360,24 @@ extension Shard {
             }
         }
         return named
+    }
+}
+
+/// What one SORT may still look up and copy. It runs in one turn, while other clients wait.
+struct SortBudget {
+    /// The most elements, and the most lookups by BY and GET.
+    static let countMax = 100_000
+    static let refusal: StaticString =
+        "ERR SORT takes at most 100000 elements and lookups, and copies at most twice --max-value"
+
+    var bytes: Int
+    var lookups = countMax
+
+    /// Counts one lookup. False: the budget is used up.
+    mutating func spend(_ count: Int) -> Bool {
+        bytes -= count
+        lookups -= 1
+        return bytes >= 0 && lookups >= 0
     }
 }
 
@@ -379,9 +420,8 @@ struct SortPattern {
     }
 
     func key(for element: [UInt8]) -> [UInt8]? {
-        guard hasStar else { return nil }
-        let key = before + element + after
-        return key.isEmpty || key.count > Key.bytesMax ? nil : key
+        let count = before.count + element.count + after.count
+        return hasStar && (1...Key.bytesMax).contains(count) ? before + element + after : nil
     }
 }
 
@@ -416,12 +456,13 @@ struct SortOrder {
         isDescending && !isSet ? Array(elements.reversed()[range]) : Array(elements[range])
     }
 
-    /// The elements of a collection; nil: it is none that can be sorted.
+    /// The elements of a collection; nil: it is of another kind, or too long.
     static func elements(_ kind: ValueKind, _ value: UnsafeRawBufferPointer) -> [[UInt8]]? {
         var all: [[UInt8]] = []
         switch kind {
         case .list:
             let list = unsafe ListForm(value)
+            guard list.count <= SortBudget.countMax else { return nil }
             var at = 0
             for _ in 0..<list.count {
                 let (bytes, next) = unsafe list.element(at: at)
@@ -430,6 +471,7 @@ struct SortOrder {
             }
         case .set, .sortedSet:
             let members = unsafe Members(value)
+            guard members.count <= SortBudget.countMax else { return nil }
             members.each(0..<members.count) { unsafe all.append(Array($0.name)) }
         default: return nil
         }

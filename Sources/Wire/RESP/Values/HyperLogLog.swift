@@ -160,7 +160,9 @@ public struct HyperLogLog {
         }
         sum += all * Self.sigma(Double(counts[0]) / all)
         let alpha = 0.721347520444481703680
-        return UInt64((alpha * all * all / sum).rounded(.toNearestOrAwayFromZero))
+        let count = (alpha * all * all / sum).rounded(.toNearestOrAwayFromZero)
+        // A client can write registers that no elements would give.
+        return count < 0x1p63 ? UInt64(count) : UInt64(Int64.max)
     }
 
     private static func tau(_ share: Double) -> Double {
