@@ -10,15 +10,15 @@ struct Pipe {
     private var parser = RESPReplyParser()
     private(set) var replies = 0
     private(set) var errors = 0
-    private let tell: (String) -> Void
+    private let printError: (String) -> Void
 
     private static let pieceBytes = 1 << 16
     /// Errors that are shown; the rest is only counted.
     private static let errorsShown = 10
 
-    init(_ link: Link, tell: @escaping (String) -> Void) {
+    init(_ link: Link, printError: @escaping (String) -> Void) {
         self.link = link
-        self.tell = tell
+        self.printError = printError
     }
 
     /// False where a command failed, or the connection.

@@ -44,7 +44,7 @@ public enum Program {
         if settings.pipes {
             var session = Session(settings, form: .raw, isInteractive: false)
             guard let link = session.takeLink() else { return 1 }
-            var pipe = Pipe(link, tell: tell)
+            var pipe = Pipe(link, printError: printError)
             return pipe.run() ? 0 : 1
         }
         guard let terminal else { return runInput(settings, form) }

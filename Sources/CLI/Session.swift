@@ -262,7 +262,7 @@ struct Session {
                 apiKey: settings.password,
                 text: ChangeText(filters: filters, isForPeople: form == .standard),
                 out: { Files.write(1, $0) },
-                tell: { Files.write(2, Array(($0 + "\n").utf8)) })
+                printError: { Files.write(2, Array(($0 + "\n").utf8)) })
             return watch.run() ? .done : .failed
         default: return nil
         }

@@ -10,7 +10,7 @@ struct Watch {
     let apiKey: String?
     let text: ChangeText
     let out: ([UInt8]) -> Void
-    let tell: (String) -> Void
+    let printError: (String) -> Void
 
     private static let retryMs = 2000
 

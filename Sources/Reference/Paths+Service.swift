@@ -333,7 +333,7 @@ extension Paths {
                     sample: Sample(
                         sample,
                         answer:
-                            #"data: {"event":"Updated","table":"default","key":"greeting","initial":true,"value":{"value":"Hello","version":1,"timestamp":1797508689136,"owner":"ada"}}"#,
+                            #"data: {"event":"Updated","table":"default","key":"greeting","initial":true,"value":{"value":"Hello","version":1,"timestamp":1797508689136,"owner":"alice"}}"#,
                         curl: #"curl -N -H "X-API-Key: $KEY" http://127.0.0.1:6660"# + sample))
             ])
     }

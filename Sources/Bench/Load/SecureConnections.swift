@@ -1,3 +1,4 @@
+import CMachine
 import COpenSSL
 import Glibc
 import Machine
@@ -19,7 +20,7 @@ import Machine
     }
 
     deinit {
-        for index in 0..<sessions.count { unsafe SSL_free(sessions[index]) }
+        for index in unsafe 0..<sessions.count { unsafe SSL_free(sessions[index]) }
         unsafe sessions.deallocate()
         unsafe plain.deallocate()
         unsafe SSL_CTX_free(context)

@@ -190,7 +190,7 @@ extension Shard {
                 guard
                     let record = unsafe store.keyspace.get(
                         key, near: read.pointee.record, at: turn.wallMs),
-                    unsafe isPublic || isShown(record, to: read.pointee.section),
+                    unsafe isPublic || isShown(name, of: record.owner, to: read.pointee.section),
                     let size = plainSize(record)
                 else { break answering }
                 // Taken only now, and only for a reply that fits: a block without bytes would be
@@ -224,12 +224,14 @@ extension Shard {
     ///
     /// Not inlined: most tables are open, and the loop over their reads is faster without it.
     @inline(never)
-    private mutating func isShown(_ record: Record, to section: HTTPHeadMemo.Section) -> Bool {
+    private mutating func isShown(
+        _ key: UnsafeRawBufferPointer, of owner: RecordOwner, to section: HTTPHeadMemo.Section
+    ) -> Bool {
         guard
             let asker = http.callers.asker(
                 section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)
         else { return false }
-        return shows(record, to: asker)
+        return unsafe reading(http.plainTable.number, asker).covers(key, of: owner)
     }
 
     /// Whether there is room for another reply. Replies behind a pending one are kept up to a

@@ -189,9 +189,9 @@ public enum Node {
         var releaseMs: UInt64? = 200
         while true {
             if releaseMs != nil { StartupPages.forget() }
-            let dueMs = [releaseMs, certificates.map { _ in Certificates.checkMs }].compactMap(
-                \.self)
-            let signal = signals.waitOrReload(timeoutMs: dueMs.min())
+            let dueMs =
+                certificates == nil ? releaseMs : min(releaseMs ?? .max, Certificates.checkMs)
+            let signal = signals.waitOrReload(timeoutMs: dueMs)
             if let signal, signal != SIGHUP { return signal }
             certificates?.tend(isAsked: signal == SIGHUP)
             releaseMs = releaseMs.flatMap { $0 < 60_000 ? 2 * $0 : nil }

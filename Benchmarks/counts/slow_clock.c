@@ -1,0 +1,21 @@
+// Preloaded into the server that is counted: its monotonic clock runs as much slower as it does itself.
+//
+// Turns end by time, and upkeep is due by time. Under callgrind, with the real clock, a request would
+// pay for a hundred times as many turns and syncs as in real use, and for still more on a busy machine.
+
+#define _GNU_SOURCE
+#include <stdint.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+enum { slowdown = 128, ns_per_s = 1000000000 };
+
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    int result = (int)syscall(SYS_clock_gettime, clock, time);
+    if (clock != CLOCK_MONOTONIC) return result;
+    uint64_t seconds = (uint64_t)time->tv_sec;
+    time->tv_nsec = (long)((seconds % slowdown * ns_per_s + (uint64_t)time->tv_nsec) / slowdown);
+    time->tv_sec = (time_t)(seconds / slowdown);
+    return result;
+}
