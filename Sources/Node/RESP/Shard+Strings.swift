@@ -344,8 +344,7 @@ extension Shard {
             return wrongArity(onlyNew ? .msetnx : .mset, into: &out)
         }
         for place in stride(from: 1, to: words.count, by: 2) {
-            let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
-            if onlyNew, store.keyspace.get(key, at: turn.wallMs) != nil {
+            if onlyNew, unsafe isThere(words[place], context) {
                 out.integer(0)
                 return
             }
