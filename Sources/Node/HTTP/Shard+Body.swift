@@ -38,9 +38,6 @@ extension Shard {
             commit(line, writer)
         }
 
-        let headBytes = UnsafeMutablePointer<UInt8>.allocate(capacity: headCount)
-        unsafe UnsafeMutableRawPointer(headBytes).copyMemory(
-            from: bytes.baseAddress.unsafelyUnwrapped, byteCount: headCount)
         var chunks: HTTPChunkedDecoder? = nil
         var remaining: UInt64 = 0
         switch unsafe http.head.pointee.body {
@@ -48,12 +45,28 @@ extension Shard {
         case .length(let length): remaining = length
         case .none: break
         }
-        let request = UnsafeMutablePointer<ArrivingRequest>.allocate(capacity: 1)
+        // The request, its head and a short body share a block of the pool: in a pipeline, every
+        // receive buffer ends inside some request.
+        let headPlace = MemoryLayout<ArrivingRequest>.stride
+        let bodyPlace = headPlace + headCount
+        let isShort = chunks == nil && Int(clamping: remaining) <= BlockPool.blockBytes - bodyPlace
+        let block = isShort ? takeInputBlock() : nil
+        let memory: UnsafeMutableRawPointer
+        if let block {
+            unsafe memory = unsafe UnsafeMutableRawPointer(transport.pool.bytes(of: block))
+        } else {
+            unsafe memory = .allocate(byteCount: bodyPlace, alignment: 16)
+        }
+        unsafe (memory + headPlace).copyMemory(
+            from: bytes.baseAddress.unsafelyUnwrapped, byteCount: headCount)
+        let headBytes = unsafe (memory + headPlace).assumingMemoryBound(to: UInt8.self)
+        let request = unsafe memory.bindMemory(to: ArrivingRequest.self, capacity: 1)
         unsafe request.initialize(
             to: ArrivingRequest(
-                headBytes: headBytes, head: http.head.pointee, chunks: chunks, body: nil,
-                bodyCount: 0,
-                bodyCapacity: 0, receivedCount: 0, discards: !takesBody, remaining: remaining,
+                block: block, headBytes: headBytes, head: http.head.pointee, chunks: chunks,
+                body: block == nil ? nil : headBytes + headCount, bodyCount: 0,
+                bodyCapacity: block == nil ? 0 : Int(remaining), receivedCount: 0,
+                discards: !takesBody, remaining: remaining,
                 receivedBefore: 0))
         unsafe line.arriving = unsafe request
         line.phase = .body
@@ -157,10 +170,13 @@ extension Shard {
         unsafe line.arriving = nil
         if line.phase == .body { line.phase = .head }
         let head = Self.countedBytes(ofHead: unsafe Int(request.pointee.head.headByteCount))
-        unsafe state.pointee.releaseBody(head + request.pointee.bodyCapacity)
-        unsafe request.pointee.headBytes.deallocate()
-        unsafe free(request.pointee.body)
-        unsafe request.deinitialize(count: 1)
+        let arrived = unsafe request.move()
+        if let block = arrived.block {
+            unsafe state.pointee.releaseBody(head)
+            return releaseInputBlock(block)
+        }
+        unsafe state.pointee.releaseBody(head + arrived.bodyCapacity)
+        unsafe free(arrived.body)
         unsafe request.deallocate()
     }
 }

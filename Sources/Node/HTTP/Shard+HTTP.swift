@@ -34,20 +34,9 @@ extension Shard {
         }
     }
 
-    /// When a receive buffer ends inside a body this short, the rest is mostly in the next buffer of the
-    /// same turn. The request waits for the end of the batch, and so needs no memory of its own.
-    private static var awaitedBodyBytesMax: UInt64 { 4096 }
-
     /// Continues with a request whose head is parsed.
     private mutating func takeHead(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Int {
         let head = unsafe self.http.head
-        if case .length(let length) = unsafe head.pointee.body,
-            unsafe length > UInt64(raw.count - Int(head.pointee.headByteCount)),
-            length <= Self.awaitedBodyBytesMax, line.input.count == 0, unsafe line.layer == nil
-        {
-            makeRunnable(line)
-            return 0
-        }
         if unsafe mustWait(line, raw) || awaitsSignature(line, raw) { return 0 }
         line.turnRequests &-= 1
         // The head is complete, so its deadline ends. The next head gets its own.

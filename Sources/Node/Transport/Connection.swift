@@ -163,9 +163,10 @@ internal import Wire
     var count: Int { Int(end &- start) }
 }
 
-/// A request whose head is parsed and whose body is still arriving. It is on the heap, because only
-/// bodies that come in several pieces need it.
+/// A request whose head is parsed and whose body is still arriving.
 @safe struct ArrivingRequest {
+    /// The pool block that holds this request with its head and body; nil: they are on the heap.
+    var block: UInt32?
     /// A copy of the head's bytes. The ranges of `head` point into it.
     var headBytes: UnsafeMutablePointer<UInt8>
     var head: HTTPRequestHead

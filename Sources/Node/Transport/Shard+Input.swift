@@ -115,13 +115,11 @@ extension Shard {
     /// of its own, if the node may hold more for clients. False: it may not.
     private mutating func makeRoom(_ line: Line, for count: Int) -> Bool {
         if unsafe line.input.base == nil, count <= BlockPool.blockBytes,
-            transport.inputBlocks < transport.pool.capacity / ShardSettings.inputShare,
-            let block = transport.pool.take(isFirst: false)
+            let block = takeInputBlock()
         {
             line.input = unsafe Input(
                 base: transport.pool.bytes(of: block), capacity: UInt32(BlockPool.blockBytes),
                 block: block)
-            transport.inputBlocks += 1
             return true
         }
         let input = line.input
@@ -148,12 +146,25 @@ extension Shard {
         return true
     }
 
+    /// A block of the pool for bytes that have arrived; nil: input has used up its part of the pool.
+    mutating func takeInputBlock() -> UInt32? {
+        guard transport.inputBlocks < transport.pool.capacity / ShardSettings.inputShare,
+            let block = transport.pool.take(isFirst: false)
+        else { return nil }
+        transport.inputBlocks += 1
+        return block
+    }
+
+    mutating func releaseInputBlock(_ block: UInt32) {
+        transport.pool.give(block)
+        transport.inputBlocks -= 1
+    }
+
     mutating func releaseInput(_ line: Line) {
         let input = line.input
         guard let base = unsafe input.base else { return }
         if input.block != Connection.noBlock {
-            transport.pool.give(input.block)
-            transport.inputBlocks -= 1
+            releaseInputBlock(input.block)
         } else {
             unsafe state.pointee.release(Int(input.capacity))
             unsafe base.deallocate()
