@@ -155,6 +155,13 @@ public struct Replica: Sendable {
     /// The last change of this node's chain.
     public var end: Mark { Mark(epoch, last) }
 
+    /// How far this node has the chain of each member, its own included.
+    public var marks: [Origin: Mark] {
+        var marks = members.compactMapValues { $0.isLeaving ? nil : $0.cursor.mark }
+        marks[origin] = end
+        return marks
+    }
+
     /// Whether all that the others have said is here, as far as this node knows.
     public var isCaughtUp: Bool {
         !isNew && members.values.allSatisfy { !$0.hasGap && !$0.needsCopy }
@@ -616,6 +623,12 @@ public struct Replica: Sendable {
 
     /// Whether this node still reads what the origin has written.
     public func reads(_ origin: Origin) -> Bool { members[origin] != nil }
+
+    /// Asks `E` for the chain of a silent member: no live message of it can show a gap.
+    public func readOn(_ origin: Origin) -> [Output] {
+        guard !isNew, let member = members[origin] else { return [] }
+        return [.read(origin, after: member.cursor.sequence)]
+    }
 
     public mutating func add(_ member: Origin) {
         if member != origin, members[member] == nil { members[member] = Member() }

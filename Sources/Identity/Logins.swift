@@ -409,7 +409,10 @@ public struct Logins: ~Copyable {
                 index,
                 newSecret == nil
                     ? .created(account.id, account.name) : .changed(account.id, account.name))
-        } else if attempts[index].newSecret == nil, users.account(named: account.name) != nil {
+        } else if attempts[index].newSecret == nil,
+            users.account(named: account.name) ?? account.email.flatMap({ users.account(of: $0) })
+                != nil
+        {
             attempts[index].stage = .waiting
         } else {
             settle(index, .busy)

@@ -8,7 +8,7 @@ extension Keyspace {
     mutating func spliceBytes(_ command: borrowing Command, at now: Int64) -> Reply {
         let splice = command.splice
         let before = get(command.key, at: now)?.valueCount ?? 0
-        guard unsafe before - splice.removed + splice.inserted.count <= Keyspace.valueBytesMax
+        guard unsafe before - splice.removed + splice.inserted.count <= writtenBytesMax
         else { return Reply(.tooLarge) }
         begin(expecting: roomExpected(splice, before: before))
         let ref = liveOrTombstone(command.key, at: now)

@@ -90,6 +90,8 @@ public struct Keyspace: ~Copyable {
     var wheel = ExpiryWheel()
     var tombstones: Tombstones
     var tombstoneLifeMs: Int64
+    /// The longest value that a write may leave. It is shorter in a cluster.
+    var writtenBytesMax = Keyspace.valueBytesMax
     public internal(set) var clock: HybridClock
     /// The position of the last logged change.
     public internal(set) var position: CommitPosition = 0

@@ -59,7 +59,7 @@ extension Keyspace {
         let used = (before?.used ?? 0) - splice.removed + inserted
         let count = (before?.count ?? 0) + splice.countChange
         if count == 0 { return delete(command, at: now) }
-        guard used <= Keyspace.valueBytesMax / 2 else { return Reply(.tooLarge) }
+        guard used <= writtenBytesMax / 2 else { return Reply(.tooLarge) }
 
         begin(expecting: Record.fixedBytes + 32 + keyCount + 2 * used)
         let ref = liveOrTombstone(command.key, at: now)

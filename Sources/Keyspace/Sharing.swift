@@ -1,3 +1,12 @@
+extension Keyspace.Settings {
+    /// For a member of a cluster, which must keep the tombstones that it loads.
+    public mutating func share(as origin: UInt8) {
+        self.origin = origin
+        tombstonesMax = Keyspace.sharedTombstonesMax
+        tombstoneLifeMs = Keyspace.sharedTombstoneLifeMs
+    }
+}
+
 /// What a keyspace does only while its node belongs to a cluster.
 extension Keyspace {
     /// From now on other nodes have these records, too: stamps carry this node's number, and come after
@@ -9,7 +18,11 @@ extension Keyspace {
         clock = HybridClock(origin: origin, last: max(clock.last, stamp))
         tombstones.entriesMax = max(tombstones.entriesMax, Keyspace.sharedTombstonesMax)
         tombstoneLifeMs = Keyspace.sharedTombstoneLifeMs
+        writtenBytesMax = Keyspace.sharedValueBytesMax
     }
+
+    /// A record travels whole, and a message between nodes has at most 16 MiB.
+    public static let sharedValueBytesMax = 14 << 20
 
     /// About 100 bytes each: a million on a shard whose node waits for one that is away.
     static let sharedTombstonesMax = 1 << 20

@@ -6,7 +6,7 @@ extension Keyspace {
     mutating func put(_ command: borrowing Command, at now: Int64) -> Reply {
         let keyCount = unsafe command.key.bytes.count
         let valueCount = unsafe command.value.bytes.count
-        guard keyCount > 0, keyCount <= Key.bytesMax, valueCount <= Keyspace.valueBytesMax
+        guard keyCount > 0, keyCount <= Key.bytesMax, valueCount <= writtenBytesMax
         else { return Reply(.tooLarge) }
         begin(expecting: Record.fixedBytes + 32 + keyCount + valueCount)
         let ref = liveOrTombstone(command.key, at: now)

@@ -121,7 +121,7 @@ class Connection:
     """A connection on which requests may be pipelined: `send` any number, `read` as many."""
 
     def __init__(self, node, timeout=TIMEOUT_S):
-        self.socket = socket.create_connection(("127.0.0.1", node.port), timeout)
+        self.socket = socket.create_connection((getattr(node, "host", "127.0.0.1"), node.port), timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.unread = bytearray()
 

@@ -144,7 +144,7 @@ extension Keyspace {
         // A large block grows where it is, as a rule, and then costs nothing but what is used of it.
         let share = paged(ref).pages.capacity / (isLarge ? 16 : 4)
         let bytes = record.valueCount + max(pages, share) * MemberPages.pageBytes
-        guard bytes <= Keyspace.valueBytesMax else { return 0 }
+        guard bytes <= writtenBytesMax else { return 0 }
         let head = record.head
         let old = record.blockBytes
         let new = unsafe head.blockBytes(key.bytes.count, bytes)

@@ -14,6 +14,10 @@ import Identity
     let desk: UnsafeMutablePointer<AccountDesk>?
     /// Only with `--token-keys`.
     let signatures: UnsafeMutablePointer<SignatureChecks>?
+    /// In a cluster: the serials of the accounts that keep the home here until they are stored.
+    var storedAtHome: Set<UInt64> = []
+    /// The desk's answers of this moment are refusals for want of a majority.
+    var lacksMajority = false
 
     init(_ start: ShardStart) {
         authenticator = TokenAuthenticator(start.accounts)

@@ -85,6 +85,8 @@ extension Shard {
 
     /// Stores when keys were last used: once an hour for each, and only for a key that is still there.
     mutating func saveKeyUses() {
+        // In a cluster this write could overtake a deletion on another node, and bring the key back.
+        if isInCluster { return }
         for key in accounts.keyRing.takeUnsaved(most: 64) {
             var id: [UInt8] = []
             key.id.append(to: &id)
@@ -134,7 +136,7 @@ extension Shard {
             }
             guard isDone else { return deliverStoreBusy(ticket) }
             let text = change.key.shown(secret: secret)
-            return deliver(ticket) { shard, line, shape in
+            return deliverAfterReceipts(ticket) { shard, line, shape in
                 unsafe text.withUnsafeBytes {
                     unsafe shard.replyAnswer(
                         line, shape, .created, tag: nil, AnswerExtras(noStore: true), $0)
@@ -146,7 +148,7 @@ extension Shard {
             accounts.keyRing.adopt(change.key)
             return deliverStoreBusy(ticket)
         }
-        deliver(ticket) { shard, line, shape in
+        deliverAfterReceipts(ticket) { shard, line, shape in
             var writer = shard.beginReply(line, shape, .noContent)
             HTTPReplyHead.finish(into: &writer)
             shard.commit(line, writer)

@@ -258,25 +258,34 @@ extension Shard {
     mutating func storeAccounts() {
         guard let desk = unsafe accounts.desk else { return }
         while let record = unsafe desk.pointee.nextToStore() {
-            let isPosted = unsafe record.key.withUnsafeBytes { key in
-                unsafe record.value.withUnsafeBytes { value in
-                    unsafe store(
-                        key, value, in: record.table, onlyNew: record.onlyNew,
-                        ttlMs: record.ttlMs
-                    ) {
-                        unsafe $0.pointee.recipient = .account(record.serial)
-                    }
+            if isInCluster, record.table == ReservedTable.accounts {
+                storeShared(record)
+            } else {
+                store(record)
+            }
+        }
+    }
+
+    mutating func store(_ record: DeskRecord) {
+        let isPosted = unsafe record.key.withUnsafeBytes { key in
+            unsafe record.value.withUnsafeBytes { value in
+                unsafe store(
+                    key, value, in: record.table, onlyNew: record.onlyNew,
+                    ttlMs: record.ttlMs
+                ) {
+                    unsafe $0.pointee.recipient = .account(record.serial)
                 }
             }
-            // Streams of ended logins must end at once, even on a sleeping shard.
-            if record.table == ReservedTable.logins { unsafe state.pointee.wakeAll() }
-            if !isPosted { accountStored(record.serial, .serviceUnavailable) }
         }
+        // Streams of ended logins must end at once, even on a sleeping shard.
+        if record.table == ReservedTable.logins { unsafe state.pointee.wakeAll() }
+        if !isPosted { accountStored(record.serial, .serviceUnavailable) }
     }
 
     /// The store has written an account or refused it.
     mutating func accountStored(_ serial: UInt64, _ status: HTTPStatus) {
         guard let desk = unsafe accounts.desk else { return }
+        if accounts.storedAtHome.remove(serial) != nil { releaseHome() }
         unsafe desk.pointee.storeEnded(
             serial, isStored: status == .created, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
@@ -344,6 +353,7 @@ extension Shard {
     mutating func deliver(_ answer: LoginAnswer, to asker: LoginAsker) {
         figures.tally.count(answer)
         let reply = LoginReply(answer, signup: settings.signup)
+        if isInCluster { return sendShared(reply, for: answer, to: asker) }
         sendAnswer(reply.status, reply.extras, reply.body, to: asker.shard, ticket: asker.ticket)
     }
 }

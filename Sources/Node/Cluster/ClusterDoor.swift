@@ -2,14 +2,15 @@ import Cluster
 import Engine
 import Glibc
 import Identity
+import Journal
 import Machine
 import Options
 
 /// A node's way into a cluster, at its start: back to the members that it knows, to one that it is told to join, or
 /// alone until somebody joins it.
 struct ClusterDoor {
-    /// How long the engine may take to end.
-    static let stopMs: UInt64 = 5000
+    /// How long the last changes may take to leave, and the engine to end.
+    static let stopMs: UInt64 = 7000
 
     private let configuration: Configuration
     private let nodeID: String
@@ -50,7 +51,7 @@ struct ClusterDoor {
             return known
         }
         guard let member = configuration.join else { return nil }
-        let logs = directory + "/logs"
+        let logs = directory + "/" + FileNames.logs
         if unsafe access(logs, F_OK) == 0 {
             throw SystemError(
                 "join \(member)", ENOTEMPTY,
@@ -64,7 +65,8 @@ struct ClusterDoor {
             throw SystemError("join \(member)", ENOENT, hint: "\(error)")
         }
         let joining = Joining(
-            member: member, keys: ClusterKeys(secret: secret.exposed), directory: directory,
+            member: member, rules: rules, keys: ClusterKeys(secret: secret.exposed),
+            directory: directory,
             log: log)
         let name = Randomness.identifier().text
         return try joining.join { local in
@@ -85,7 +87,7 @@ struct ClusterDoor {
             address: me?.address ?? address(host),
             engineListen: Self.text(Self.host(of: bound), enginePort),
             engineAddress: me?.engineAddress ?? Self.text(host, enginePort),
-            enginePath: configuration.engine, signingKey: signingKey,
+            enginePath: configuration.engine, signingKey: signingKey, rules: rules,
             silenceMaxMs: Int64(configuration.silenceMaxMs))
         let log = log
         exchange.allow { ClusterThread(settings, exchange, cluster, log).run() }
@@ -97,7 +99,28 @@ struct ClusterDoor {
         _ = exchange.start()
     }
 
+    /// The options that decide who may do what. A member with milder ones would be a way around them.
+    private var rules: [String] {
+        let options: [(name: String, value: String?)] = [
+            ("table-read", configuration.tableRead.rawValue),
+            ("table-write", configuration.tableWrite.rawValue),
+            ("signup", configuration.signup?.rawValue),
+            ("scripts", configuration.scripts.rawValue),
+            ("token-issuer", configuration.tokenIssuer),
+            ("token-audience", configuration.tokenAudience),
+        ]
+        return options.map { name, value in value.map { "--\(name) \($0)" } ?? "no --\(name)" }
+    }
+
     // MARK: Addresses
+
+    /// An address with `host` in the place of 0.0.0.0 or `::`, which no other node can connect to.
+    static func reachable(_ address: String, at host: String) -> String {
+        for any in ["0.0.0.0:", "[::]:"] where address.hasPrefix(any) {
+            return text(host, Int(address.dropFirst(any.count)) ?? 0)
+        }
+        return address
+    }
 
     /// The engine's port is the node's and 10,000, or less where that is none.
     private var enginePort: Int {
@@ -116,7 +139,7 @@ struct ClusterDoor {
         return Self.host(of: bound)
     }
 
-    private static func host(of address: SocketAddress) -> String {
+    static func host(of address: SocketAddress) -> String {
         let text = address.text
         let host = text[..<(text.lastIndex(of: ":") ?? text.endIndex)]
         return String(host.filter { $0 != "[" && $0 != "]" })

@@ -27,7 +27,12 @@ import Synchronization
         case adopt([[UInt8]])
         case answer(ticket: UInt64, status: UInt16, body: [UInt8])
         /// A message that was published on another node.
-        case published(channel: [UInt8], message: [UInt8])
+        case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
+        /// The shard answers with `passed`.
+        case barrier(Barrier, number: UInt64)
+        /// This node is the home until the next barrier `closed`.
+        case home(hasMajority: Bool)
+        case receipts(number: UInt64, Receipts)
     }
 
     enum ForThread: Sendable {
@@ -37,8 +42,11 @@ import Synchronization
         case synced(number: UInt64, Stamp)
         case walked(number: UInt64, [Entry], isEnd: Bool)
         /// `POST /cluster/join`.
-        case asked(shard: Int, ticket: UInt64, body: [UInt8])
-        case published(channel: [UInt8], message: [UInt8])
+        case asked(JoinCall, body: [UInt8])
+        case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
+        case passed(number: UInt64)
+        case wantHome(anew: Bool)
+        case wantReceipts(ReceiptWait)
         /// The member with this origin is gone for good.
         case forget(Origin)
         case stop
@@ -53,18 +61,23 @@ import Synchronization
     let waker: Waker
     /// Bytes of records that shards have not merged yet.
     let mergingBytes = Atomic(0)
+    /// Until when the shards may act as the home, by the monotonic clock.
+    let homeUntilMs = Atomic<UInt64>(0)
     /// What others are told of the cluster; nil: the node is alone.
     let view = Guarded<ClusterView?>(nil)
 
     /// The node has joined a cluster and has nothing yet, so clients wait from the start on.
     let startsNew: Bool
+    /// The node belongs to a cluster from its first request on.
+    let startsAsMember: Bool
     /// How to start the thread; nil: there is no CLUSTER_SECRET, or it runs.
     private let launch = Guarded<(@Sendable () -> Void)?>(nil)
     private let isRunning = Atomic(false)
 
-    init(shardWakers: [Waker], startsNew: Bool) throws(SystemError) {
+    init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
         self.shardWakers = shardWakers
-        self.startsNew = startsNew
+        startsNew = cluster?.isNew ?? false
+        startsAsMember = cluster != nil
         shards = shardWakers.map { _ in Guarded([]) }
         unsafe hasParcels = .allocate(capacity: shardWakers.count)
         for shard in shardWakers.indices {
@@ -185,4 +198,6 @@ struct ClusterView: Sendable {
     var unstored = 0
     var merged: UInt64 = 0
     var sent: UInt64 = 0
+    /// How often the home has moved to this node.
+    var arrivals: UInt64 = 0
 }

@@ -67,7 +67,7 @@ extension ClusterThread {
         for (number, walk) in walks {
             if case .copy = walk.purpose {
                 if nowMs - walk.usedMs > Self.abandonedMs {
-                    exchange.send(.endWalk(number: number), to: walk.shard)
+                    exchange.sendAll(.endWalk(number: number))
                     walks[number] = nil
                 }
             } else if replica!.outboxBytes < Self.outboxBytesMax {
@@ -100,7 +100,7 @@ extension ClusterThread {
             packer.put(number)
             packer.put(next)
             packer.put(isDone)
-            packer.put(entries)
+            packer.put(entries.filter(fitsMessage))
             walks[number]!.purpose = .copy(inbox: inbox, next: next + 1, last: packer.bytes)
             link?.publish(inbox, packer.bytes)
         }

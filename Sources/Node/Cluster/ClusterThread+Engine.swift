@@ -14,9 +14,12 @@ extension ClusterThread {
         case .disconnected(let why):
             if isConnected { log.warn("engine disconnected", ("why", why)) }
             isConnected = false
+            beginDoubt()
         case .message(let subject, let payload, let replyTo):
             if subject.hasPrefix("l.") {
                 hear(payload)
+            } else if subject.hasPrefix("h.") {
+                receiveNote(payload)
             } else if subject.hasPrefix("c.") {
                 if subject != "c.\(ledger.next.origin)" { deliver(payload) }
             } else if subject.hasPrefix("n.") {
@@ -49,14 +52,17 @@ extension ClusterThread {
         guard from.take(UInt8.self) == Batch.format else { return }
         let channel = from.takeBytes()
         let message = from.takeBytes()
-        if from.isWhole { exchange.sendAll(.published(channel: channel, message: message)) }
+        let isSharded = from.takeFlag()
+        if from.isWhole {
+            exchange.sendAll(.published(channel: channel, message: message, isSharded: isSharded))
+        }
     }
 
     private func hear(_ payload: [UInt8]) {
         guard replica != nil, let batch = Batch(packed: payload),
             batch.origin != ledger.next.origin
         else { return }
-        members.heard(batch.origin, at: nowMs)
+        noteAlive(batch.origin)
         heard[batch.origin] = (nowMs, batch.complete)
         if !isCrowded { replica!.hear(batch, &ledger) }
     }

@@ -14,7 +14,8 @@ extension ClusterThread {
 
     // MARK: The handshake
 
-    func receiveJoin(_ shard: Int, _ ticket: UInt64, _ body: [UInt8]) {
+    func receiveJoin(_ call: JoinCall, _ body: [UInt8]) {
+        let (shard, ticket) = (call.shard, call.ticket)
         func refuse(_ status: UInt16, _ why: String) {
             exchange.send(
                 .answer(ticket: ticket, status: status, body: Array("{\"error\":\"\(why)\"}".utf8)),
@@ -41,8 +42,7 @@ extension ClusterThread {
             return refuse(403, "CLUSTER_SECRET is another one here")
         }
         hellos.remove(at: place)
-        request.shard = shard
-        request.ticket = ticket
+        request.call = call
         let drift = abs(request.nowMs - nowMs)
         guard drift <= JoinMessages.clockDriftMaxMs else {
             return answer(
@@ -50,19 +50,30 @@ extension ClusterThread {
                 .refused(
                     "the clocks of the two machines differ by \(drift / 1000) s: set them right"))
         }
+        if let rule = settings.rules.first(where: { !request.rules.contains($0) }) {
+            return answer(
+                request, .refused("the cluster runs with \(rule): start this node likewise"))
+        }
+        if let table = call.strongTable {
+            let why = "the table \(table) is strong, and a cluster has no strong tables"
+            return answer(request, .refused(why + ": set it to eventual first"))
+        }
         join(request)
     }
 
     private func answer(_ request: JoinRequest, _ answer: JoinAnswer) {
         let sealed = keys.seal(answer.packed, for: JoinMessages.purpose("answer", request.nonce))
         exchange.send(
-            .answer(ticket: request.ticket, status: 200, body: JoinMessages.body(sealed)),
-            to: request.shard)
+            .answer(ticket: request.call.ticket, status: 200, body: JoinMessages.body(sealed)),
+            to: request.call.shard)
     }
 
     // MARK: Joining
 
     private func join(_ request: JoinRequest) {
+        if replica == nil, ledger.next.origin > 0 {
+            return answer(request, .refused("\(settings.address) was removed from its cluster"))
+        }
         guard replica != nil else { return found(with: request) }
         guard isConnected, providedFor > 0 || ledger.next.membersSequence > 0 else {
             return answer(request, .wait("the cluster's engine has no leader yet"))
@@ -81,6 +92,9 @@ extension ClusterThread {
         } catch {
             return answer(request, .refused("\(settings.address) cannot: \(error)"))
         }
+        settings.address = ClusterDoor.reachable(settings.address, at: request.call.host)
+        settings.engineAddress = ClusterDoor.reachable(
+            settings.engineAddress, at: request.call.host)
         var file = ClusterFile()
         file.clusterID = Randomness.identifier().text
         file.signingKey = settings.signingKey
@@ -146,17 +160,21 @@ extension ClusterThread {
         }
     }
 
-    /// A member is gone for good.
-    func forget(_ origin: Origin) {
+    /// Removes a member that is gone for good. Repeated, because the engine may have no leader yet.
+    func forgetMembers() {
         var membership = ledger.next.membership
-        guard isConnected, origin != ledger.next.origin, membership[origin] != nil else { return }
+        forgotten.removeAll { membership[$0] == nil || members.isAlive($0, at: nowMs) }
+        guard isConnected, let origin = forgotten.first else { return }
         membership.remove(origin, at: nowMs)
         append(membership, for: nil)
     }
 
     /// The engine of a removed member counts for majorities until it is removed, too.
     func removeEngines() {
-        guard isConnected, let keeper, let name = removals.first else { return }
+        // Without a leader the call would hold up this thread for seconds.
+        guard isConnected, !leader.isEmpty, !removals.contains(leader), let keeper,
+            let name = removals.first
+        else { return }
         do throws(EngineFailure) {
             try keeper.remove(nodeName: name)
             removals.removeFirst()
@@ -183,6 +201,8 @@ extension ClusterThread {
         for origin in before.subtracting(now).sorted() {
             replica!.forget(origin, &ledger)
             members.remove(origin)
+            alive.remove(origin)
+            receipts[origin] = nil
             log.info("member", ("origin", Int(origin)), ("status", "removed"))
         }
         if now != before {
@@ -246,7 +266,7 @@ extension ClusterThread {
         // What a member has to say is known once it was heard. After a while the silent ones are dead.
         let hasHeardAll =
             alive.count + 1 >= ledger.next.membership.members.count
-            || nowMs - startedMs > 3 * settings.silenceMaxMs
+            || nowMs >= doubtUntilMs
         if !isClosed, replica.isCaughtUp, hasHeardAll { isCaughtUp = true }
         view.isCaughtUp = isCaughtUp
         view.waitsFor =
@@ -255,6 +275,7 @@ extension ClusterThread {
         view.unstored = replica.outbox.count
         view.merged = ledger.mergedCount
         view.sent = sentCount
+        view.arrivals = arrivalCount
         exchange.view.withLock { $0 = view }
     }
 }

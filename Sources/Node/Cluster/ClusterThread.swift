@@ -18,6 +18,8 @@ struct ClusterSettings: Sendable {
     /// `--engine`.
     var enginePath: String?
     var signingKey: [UInt8]
+    /// The options that a joining node must have, too.
+    var rules: [String]
     /// A member without a message for so long is taken for dead.
     var silenceMaxMs: Int64 = 1500
 }
@@ -27,7 +29,7 @@ struct ClusterSettings: Sendable {
 /// It hears of changes from the shards, tells the other nodes, and hands theirs to the shards. Nothing of a
 /// client's request passes through it.
 final class ClusterThread {
-    let settings: ClusterSettings
+    var settings: ClusterSettings
     let exchange: ClusterExchange
     let log: Log
     let keys: ClusterKeys
@@ -77,7 +79,7 @@ final class ClusterThread {
     /// Own changes from before this epoch are to be read from the shards.
     private var isRepeatDue = false
     /// New ones, too.
-    private var isHoldingBack = false
+    private(set) var isHoldingBack = false
     /// What may wait for the engine here.
     private static let outboxBytesMax = 64 << 20
 
@@ -86,7 +88,22 @@ final class ClusterThread {
     var copying: Copying?
     var inbox = ""
 
+    // The home, and receipts.
+    var home = Home(0)
+    var arrivalCount: UInt64 = 0
+    /// When this turn began, by the monotonic clock.
+    var turnMs = Clock.monotonicMs()
+    /// Until then silent members count as alive.
+    var doubtUntilMs: Int64 = 0
+    var barriers: [UInt64: (left: Int, next: (ClusterThread) -> Void)] = [:]
+    /// How far each member has applied this node's chain.
+    var receipts: [Origin: Mark] = [:]
+    var receiptWaits: [(wait: ReceiptWait, mark: Mark, endMs: Int64)] = []
+    var checkDueMs: Int64 = 0
+
     // Members.
+    /// `CLUSTER FORGET` has named them, and the document still has them.
+    var forgotten: [Origin] = []
     /// Names of engines that are to be removed.
     var removals: [String] = []
     var hellos: [(nonce: [UInt8], sinceMs: Int64)] = []
@@ -101,9 +118,11 @@ final class ClusterThread {
     var heard: [Origin: (atMs: Int64, complete: Stamp)] = [:]
     var startedMs: Int64 = 0
     var sentCount: UInt64 = 0
-    var isEnding = false
+    /// The node shuts down: until then its last changes may take to reach the engine.
+    private var endMs: Int64?
 
     static let syncEveryMs: Int64 = 1000
+    private static let lingerMs: Int64 = 2000
     private static let tidyEveryMs: Int64 = 60_000
     /// With more than this on their way to the shards, messages of others are left where they are: a gap shows, and
     /// the engine has them.
@@ -124,7 +143,7 @@ final class ClusterThread {
         nowMs = Int64(Clock.wallMs())
         startedMs = nowMs
         if ledger.next.origin > 0 { begin() }
-        while !isEnding {
+        while !hasEnded {
             var events: [EngineEvent] = []
             if let link {
                 events = link.wait(
@@ -132,9 +151,10 @@ final class ClusterThread {
             } else {
                 var descriptor = pollfd(
                     fd: exchange.waker.descriptor, events: Int16(POLLIN), revents: 0)
-                _ = unsafe poll(&descriptor, 1, 1000)
+                _ = unsafe poll(&descriptor, 1, ledger.next.origin > 0 ? 100 : 1000)
             }
             nowMs = Int64(Clock.wallMs())
+            renewLease()
             for parcel in exchange.takeForThread() { take(parcel) }
             for event in events { take(event) }
             turn()
@@ -142,9 +162,14 @@ final class ClusterThread {
         end()
     }
 
+    private var hasEnded: Bool {
+        guard let endMs else { return false }
+        return nowMs >= endMs || !isConnected || replica?.outbox.isEmpty != false
+    }
+
     private var waitMs: Int {
         guard let replica else { return 1000 }
-        return !replica.outbox.isEmpty || !asked.isEmpty ? 20 : 100
+        return !replica.outbox.isEmpty || !asked.isEmpty || !receiptWaits.isEmpty ? 20 : 100
     }
 
     func ticket(for what: Asked) -> UInt64 {
@@ -161,6 +186,8 @@ final class ClusterThread {
         beginEpoch()
         members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)
         for origin in file.membership.origins { members.add(origin, at: 0) }
+        home = Home(file.origin)
+        beginDoubt()
         isClosed = file.isNew
         exchange.sendAll(.share(origin: file.origin, after: file.reserved, isNew: file.isNew))
         startEngine()
@@ -219,6 +246,7 @@ final class ClusterThread {
             link.subscribe("l.*")
             link.subscribe("c.*")
             link.subscribe("n.\(file.origin)")
+            link.subscribe("h.\(file.origin)")
             link.subscribe("r.members")
             inbox = link.newInbox()
             self.link = link
@@ -236,6 +264,10 @@ final class ClusterThread {
     /// The shards have ended, so everything is on the disk.
     private func end() {
         if replica != nil {
+            for origin in others { send(.farewell, to: origin) }
+            // The engine passes the notes on before it is stopped.
+            _ = link?.wait(timeoutMs: 0, alsoReadable: -1)
+            usleep(50_000)
             // What came from others since the last sync is not merged any more: the engine has it.
             do throws(SystemError) {
                 try ledger.writeEnd(replica!.end, settings.directory)
@@ -264,6 +296,8 @@ final class ClusterThread {
             if syncing == nil, nowMs >= nextSyncMs { beginSync() }
             provideStreams()
         }
+        tendHome()
+        tendReceipts()
         if nowMs >= tendDueMs {
             tendDueMs = nowMs + 1000
             if let line = keeper?.tend(areOthersHealthy: false) {
@@ -272,6 +306,14 @@ final class ClusterThread {
             if let keeper, let link { link.use([keeper.address]) }
             findLeader()
             removeEngines()
+            forgetMembers()
+            if isConnected, let replica {
+                // A node that was cut off has missed the live messages about members.
+                readMembers()
+                for origin in others where !members.isAlive(origin, at: nowMs) {
+                    carryOut(replica.readOn(origin))
+                }
+            }
             if isConnected, !leader.isEmpty, leader == keeper?.nodeName, nowMs >= tidyDueMs {
                 tidyDueMs = nowMs + Self.tidyEveryMs
                 link?.tidy(ticket: ticket(for: .tidying))
@@ -331,23 +373,36 @@ final class ClusterThread {
         case .synced(let number, let stamp): if replica != nil { synced(number, stamp) }
         case .walked(let number, let entries, let isEnd):
             if replica != nil { walked(number, entries, isEnd: isEnd) }
-        case .asked(let shard, let ticket, let body): receiveJoin(shard, ticket, body)
-        case .published(let channel, let message):
+        case .asked(let call, let body): receiveJoin(call, body)
+        case .passed(let number): passed(number)
+        case .wantHome(let anew): home.want(anew: anew, at: nowMs)
+        case .wantReceipts(let wait): begin(wait)
+        case .published(let channel, let message, let isSharded):
             var packer = Packer()
             packer.put(Batch.format)
             packer.put(channel)
             packer.put(message)
+            packer.put(isSharded)
             link?.publish("c.\(ledger.next.origin)", packer.bytes)
-        case .forget(let origin): forget(origin)
-        case .stop: isEnding = true
+        case .forget(let origin): if !forgotten.contains(origin) { forgotten.append(origin) }
+        case .stop: endMs = nowMs + Self.lingerMs
         }
     }
 
     /// Writes records that the shards have already into this node's chain.
     func write(_ entries: [Entry]) {
         ledger.isOwn = true
-        for entry in entries { replica!.write(entry, &ledger) }
+        for entry in entries where fitsMessage(entry) { replica!.write(entry, &ledger) }
         ledger.isOwn = false
+    }
+
+    /// Only a record from before the first join can be too long. It would block all that follow it.
+    func fitsMessage(_ entry: Entry) -> Bool {
+        if entry.value.count <= Keyspace.sharedValueBytesMax + (1 << 20) { return true }
+        log.error(
+            "record too long for the cluster", ("bytes", entry.value.count),
+            ("hint", "it stays on this node alone: split it into records of at most 14 MiB"))
+        return false
     }
 
     // MARK: Syncs

@@ -56,15 +56,27 @@ enum JoinMessages {
     }
 }
 
+/// What the shard knows that has received a request to join.
+struct JoinCall: Equatable, Sendable {
+    /// Where the answer goes.
+    var shard = 0
+    var ticket: UInt64 = 0
+    /// The address under which the other node has reached this one.
+    var host = ""
+    /// A table that is set to `strong`, if there is one.
+    var strongTable: String?
+}
+
 /// What a node says of itself when it wants to join.
 struct JoinRequest: Equatable {
     /// The number that the member sent in its answer to the hello.
     var nonce: [UInt8] = []
     var member: Membership.Member
     var nowMs: Int64
-    /// Where the answer goes; not sent.
-    var shard = 0
-    var ticket: UInt64 = 0
+    /// The options that all members must share, such as `--table-read owner`.
+    var rules: [String]
+    /// Not sent.
+    var call = JoinCall()
 
     var packed: [UInt8] {
         var packer = Packer()
@@ -75,10 +87,13 @@ struct JoinRequest: Equatable {
         packer.put(member.address)
         packer.put(member.engineAddress)
         packer.put(member.engineName)
+        packer.put(UInt32(rules.count))
+        for rule in rules { packer.put(rule) }
         return packer.bytes
     }
 
-    init(_ member: Membership.Member, nonce: [UInt8], nowMs: Int64) {
+    init(_ member: Membership.Member, rules: [String], nonce: [UInt8], nowMs: Int64) {
+        self.rules = rules
         self.member = member
         self.nonce = nonce
         self.nowMs = nowMs
@@ -92,6 +107,7 @@ struct JoinRequest: Equatable {
         member = Membership.Member(
             origin: 0, nodeID: from.takeText(), address: from.takeText(),
             engineAddress: from.takeText(), engineName: from.takeText())
+        rules = (0..<from.takeCount(bytesMin: 4)).map { _ in from.takeText() }
         guard from.isWhole else { return nil }
     }
 }

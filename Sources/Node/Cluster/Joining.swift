@@ -7,6 +7,7 @@ import Options
 /// What a node that is told to join a cluster does before it serves anybody.
 struct Joining {
     let member: Address
+    let rules: [String]
     let keys: ClusterKeys
     let directory: String
     let log: Log
@@ -48,7 +49,7 @@ struct Joining {
         else { return .refused("CLUSTER_SECRET is another one there") }
         let answered = Array(theirs.dropFirst())
         let request = JoinRequest(
-            describe(local), nonce: answered, nowMs: Int64(Clock.wallMs()))
+            describe(local), rules: rules, nonce: answered, nowMs: Int64(Clock.wallMs()))
         let second = post(JoinMessages.body(keys.seal(request.packed, for: "join request")))
         guard case .success(let answer, _) = second else { return second.failure }
         guard let sealed = JoinMessages.sealed(in: answer),

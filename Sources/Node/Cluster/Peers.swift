@@ -6,6 +6,8 @@ import Keyspace
     /// Records from this length on are not sent with every change, but at most every `lateMs`.
     static let longBytesMin = 4096
     static let lateMs: UInt64 = 100
+    /// A long record that expires sooner is sent at once.
+    static let lifeMsMin: Int64 = 5000
     /// How long a shard may merge in one turn.
     static let mergeNsMax: UInt64 = 500_000
     /// A slice of a walk ends when it has so many bytes, or has taken so long.
@@ -47,11 +49,19 @@ import Keyspace
     var unsafeChanges: [(position: CommitPosition, entries: [Entry])] = []
     var late: [UInt64: Late] = [:]
     var lateDueMs: UInt64 = 0
+    /// How many changes the thread has got, and how many it will have with those that wait here.
+    var sentCount: UInt64 = 0
+    var notedCount: UInt64 {
+        sentCount + UInt64(unsafeChanges.reduce(changes.count) { $0 + $1.entries.count })
+    }
+    var gate = HomeGate()
 
     /// What came from the cluster's thread and is not done yet, and how far the first parcel is merged.
     var parcels: [ClusterExchange.ForShard] = []
     var merged = 0
-    /// The log has no room: when to try again.
+    /// The lock that the next record to merge waits for, or holds.
+    var mergeLock: UInt64?
+    /// The log has no room, or a key is locked: when to try again.
     var retryMs: UInt64 = 0
     var syncs: [Sync] = []
     var walks: [UInt64: Walk] = [:]

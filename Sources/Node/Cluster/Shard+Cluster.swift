@@ -24,7 +24,10 @@ extension Shard {
         if store.peers.isMerging, change.kind != .evicted { return }
         guard change.position > 0, change.kind != .expired, !Self.isForThisNode(change.table)
         else { return }
-        if change.kind == .updated, change.record.valueCount >= Peers.longBytesMin {
+        // A record that expires before it is sent would leave its former value on the other nodes.
+        if change.kind == .updated, change.record.valueCount >= Peers.longBytesMin,
+            change.record.expiresAt == 0 || change.record.expiresAt > turn.wallMs + Peers.lifeMsMin
+        {
             let key = unsafe change.record.key
             let hash = unsafe store.keyspace.hashing.hash(change.table, key)
             if store.peers.late.isEmpty, store.peers.lateDueMs < turn.nowMs {
@@ -69,7 +72,7 @@ extension Shard {
         return Self.entry(of: record, store.tables, store.owners, store.contentTypes)
     }
 
-    private mutating func noteLate() {
+    mutating func noteLate() {
         for late in store.peers.late.values {
             // What was deleted since was noted then.
             if let entry = entry(of: late) { store.peers.changes.append(entry) }
@@ -80,7 +83,15 @@ extension Shard {
 
     /// Sends the changes that have become safe. Called after the commit point.
     mutating func sendChanges() {
-        if !store.peers.late.isEmpty, turn.nowMs >= store.peers.lateDueMs { noteLate() }
+        if !store.peers.late.isEmpty, turn.nowMs >= store.peers.lateDueMs || acceptsNoMoreRequests {
+            noteLate()
+        }
+        sendSafeChanges()
+        answerSyncs()
+        if !store.peers.gate.barriers.isEmpty { passBarriers() }
+    }
+
+    mutating func sendSafeChanges() {
         let limit = deliverable
         if !store.peers.changes.isEmpty {
             store.peers.unsafeChanges.append((store.keyspace.position, store.peers.changes))
@@ -88,9 +99,9 @@ extension Shard {
         }
         while let first = store.peers.unsafeChanges.first, first.position <= limit {
             store.peers.exchange.send(.changed(first.entries))
+            store.peers.sentCount += UInt64(first.entries.count)
             store.peers.unsafeChanges.removeFirst()
         }
-        answerSyncs()
     }
 
     // MARK: Syncs
@@ -125,6 +136,7 @@ extension Shard {
             if !store.peers.parcels.isEmpty {
                 return max(store.peers.retryMs, turn.nowMs)
             }
+            if !store.peers.gate.barriers.isEmpty { return turn.nowMs + 1 }
             return store.peers.late.isEmpty ? nil : store.peers.lateDueMs
         }
     }
@@ -144,6 +156,7 @@ extension Shard {
             if Clock.monotonicNs() > endNs { break }
         }
         store.peers.parcels.removeFirst(done)
+        serveWaiting()
         if !store.peers.accounts.isEmpty {
             store.peers.exchange.send(.adopt(store.peers.accounts), to: 0)
             store.peers.accounts = []
@@ -158,6 +171,7 @@ extension Shard {
         case .share(let origin, let stamp, let isNew):
             store.keyspace.share(as: origin, after: stamp)
             store.peers.isSharing = true
+            unsafe state.pointee.desk.set(.cluster, true)
             store.peers.isNew = isNew
         case .open:
             store.peers.isNew = false
@@ -174,9 +188,16 @@ extension Shard {
             sendAnswer(
                 HTTPStatus(rawValue: status) ?? .serviceUnavailable, .none, body, to: number,
                 ticket: ticket)
-        case .published(let channel, let message):
+        case .barrier(let barrier, let number): return begin(barrier, number: number)
+        case .home(let hasMajority): openGate(hasMajority: hasMajority)
+        case .receipts(let number, let receipts):
+            let step = store.peers.gate.receiptSteps.removeValue(forKey: number)
+            step?(&self, receipts)
+        case .published(let channel, let message, let isSharded):
             unsafe channel.withUnsafeBytes { channel in
-                unsafe message.withUnsafeBytes { unsafe deliverPublished(channel, $0) }
+                unsafe message.withUnsafeBytes {
+                    unsafe deliverPublished(channel, $0, isSharded: isSharded)
+                }
             }
         }
         return true
@@ -193,9 +214,17 @@ extension Shard {
                 store.peers.retryMs = turn.nowMs + 100
                 return false
             }
-            unsafe value.withUnsafeBytes { bytes in
+            let isDone = unsafe value.withUnsafeBytes { bytes in
                 // A member of a later version may send what this one does not know.
-                if let record = unsafe LogRecord(travelled: bytes) { merge(record) }
+                guard let record = unsafe LogRecord(travelled: bytes) else { return true }
+                guard !hasLocks || lock(record) else { return false }
+                merge(record)
+                if let lock = store.peers.mergeLock.take() { releaseLocks(lock) }
+                return true
+            }
+            guard isDone else {
+                store.peers.retryMs = turn.nowMs + 1
+                return false
             }
             bytes += value.count
             store.peers.merged += 1
@@ -204,6 +233,22 @@ extension Shard {
         guard store.peers.merged == entries.count else { return false }
         store.peers.merged = 0
         return true
+    }
+
+    /// A transaction or a long command relies on its keys staying as they are, so a record of another
+    /// node waits in line for its key. False: it is not its turn yet.
+    private mutating func lock(_ record: borrowing LogRecord) -> Bool {
+        if let lock = store.peers.mergeLock {
+            return unsafe resp.pointee.locks.held.contains { $0.transaction == lock }
+        }
+        guard let table = unsafe self.table(record.space, record.table) else { return true }
+        let hash = unsafe store.keyspace.hashing.hash(table, record.key)
+        guard mustWait(hash) else { return true }
+        let lock = nextTransaction()
+        store.peers.mergeLock = lock
+        requestLocks(
+            KeyLocks.Claim(keys: [hash]), for: lock, of: number, ticket: PendingReplies.noTicket)
+        return false
     }
 
     /// The way in for a change that was decided on another node.
@@ -282,6 +327,7 @@ extension Shard {
                 let end = unsafe EndedLogins.End(id, encoded: record.value.bytes)
             {
                 accounts.authenticator.apply(end)
+                unsafe state.pointee.wakeAll()
             }
         case ReservedTable.settings:
             guard case .settings(let settings) = unsafe TableSettingsBody.parse(record.value),
@@ -289,6 +335,7 @@ extension Shard {
             else { return }
             let inherited = store.registry.inherited
             store.registry.change(table) { settings.apply(to: &$0, inherited: inherited) }
+            unsafe state.pointee.wakeAll()
         default: break
         }
     }

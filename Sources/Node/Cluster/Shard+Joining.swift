@@ -1,4 +1,5 @@
 import Cluster
+import Keyspace
 import Machine
 import Wire
 
@@ -19,16 +20,26 @@ extension Shard {
         }
         let body = unsafe Array(request.body)
         let ticket = awaitAnswer(line, shape)
-        store.peers.exchange.send(.asked(shard: number, ticket: ticket, body: body))
+        store.registry.update(&store.tables)
+        var call = JoinCall(shard: number, ticket: ticket)
+        call.host = SocketAddress.local(of: transport.fd(of: line)).map(ClusterDoor.host) ?? ""
+        for table in 0..<TableNumber(store.tables.count)
+        where store.tables[table].consistency == .strong {
+            guard let name = unsafe store.tables.name(table) else { continue }
+            call.strongTable = unsafe String(decoding: name, as: UTF8.self)
+        }
+        store.peers.exchange.send(.asked(call, body: body))
     }
 
     /// A message on a channel goes to the other nodes, too. Its sender learns of this node's subscribers.
     mutating func publishToNodes(
-        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer
+        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer, isSharded: Bool
     ) {
         guard store.peers.isSharing else { return }
         store.peers.exchange.send(
-            .published(channel: unsafe Array(channel), message: unsafe Array(message)))
+            .published(
+                channel: unsafe Array(channel), message: unsafe Array(message), isSharded: isSharded
+            ))
     }
 
     /// All members; empty: the node is alone.

@@ -54,6 +54,22 @@ extension Shard {
         unsafe message.deallocate()
     }
 
+    /// Keeps a write that reads first until this node is the home of its cluster. The connection's later
+    /// requests wait behind it.
+    @inline(never)
+    mutating func waitForHome(_ work: TableWork, _ line: Line, ticket: UInt64) {
+        let target = unsafe shard(of: work.key, in: work.table)
+        let message = UnsafeMutableRawBufferPointer.allocate(
+            byteCount: messageBytes(work), alignment: 8)
+        unsafe write(work, ticket: ticket, to: message.baseAddress.unsafelyUnwrapped)
+        unsafe state.pointee.clientMemory.hold(message.count)
+        awaitHome(line)
+        atHome { shard in
+            unsafe shard.state.pointee.release(message.count)
+            unsafe shard.release(message, to: target)
+        }
+    }
+
     private mutating func messageBytes(_ work: TableWork) -> Int {
         let valueInline = unsafe work.value.count <= Message.inlineBytesMax
         let ifMatchCount = unsafe work.ifMatch.map { $0.count } ?? 0
@@ -295,6 +311,12 @@ extension Shard {
         {
             return true
         }
+        return hasUnsentMail()
+    }
+
+    /// Whether a message waits for room in a mailbox.
+    @inline(__always)
+    mutating func hasUnsentMail() -> Bool {
         for target in unsafe 0..<state.pointee.shardCount
         where unsafe !mail.backlogs[target].isEmpty {
             return true
@@ -442,7 +464,10 @@ extension Shard {
             case .usage:
                 mail.pending.give(place)
                 usageSaved()
-            case .line, .login, .settings, .transaction:
+            case .settings:
+                releaseHome()
+                fallthrough
+            case .line, .login, .transaction:
                 deliver(head.ticket) { shard, line, shape in
                     unsafe shard.replyAnswer(
                         line, shape, status, tag: tag, head.extras, body, long)

@@ -25,11 +25,17 @@ extension Shard {
     ///
     /// `ticket` is called only if the outcome comes later: from another shard, after a transaction that has
     /// locked the key, once there is memory for the reply, or once the write is durable. `withBody` is
-    /// false for a HEAD request, whose reply needs no memory.
+    /// false for a HEAD request, whose reply needs no memory. `line` is the connection of a client that may
+    /// send conditions.
     @inline(__always)
     mutating func submit(
-        _ work: TableWork, withBody: Bool = true, ticket: (inout Shard) -> UInt64
+        _ work: TableWork, from line: Line? = nil, withBody: Bool = true,
+        ticket: (inout Shard) -> UInt64
     ) -> Submitted {
+        if let line, isInCluster, work.readsFirst, !claimHome() {
+            waitForHome(work, line, ticket: ticket(&self))
+            return .pending
+        }
         let target = unsafe shard(of: work.key, in: work.table)
         guard target == number else {
             guard hasRoom(for: work, at: target) else { return .busy }

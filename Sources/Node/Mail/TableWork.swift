@@ -44,6 +44,11 @@ import Machine
     /// The header fields as they were sent; nil if they are absent.
     var ifMatch: UnsafeRawBufferPointer? = nil
     var ifNoneMatch: UnsafeRawBufferPointer? = nil
+
+    /// Whether it is a write whose effect depends on the record that it finds.
+    var readsFirst: Bool {
+        unsafe kind == .patch || (kind != .get && (ifMatch != nil || ifNoneMatch != nil))
+    }
 }
 
 /// What the head of a reply contains besides the usual fields.

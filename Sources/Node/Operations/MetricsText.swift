@@ -74,7 +74,28 @@ struct MetricsText {
             "needletail_push_duration_seconds",
             "From a change to its delivery to the last of a shard's subscribers.", snapshot.pushes,
             sumNs: snapshot.sum(\.pushNs))
+        if let cluster = snapshot.cluster { add(cluster) }
         if isOpenMetrics { text += "# EOF\n" }
+    }
+
+    private mutating func add(_ cluster: ClusterView) {
+        gauge("needletail_cluster_members", "Members of the cluster.", UInt64(cluster.nodes.count))
+        gauge(
+            "needletail_cluster_members_alive", "Members that this node hears, itself included.",
+            UInt64(cluster.nodes.count(where: \.isAlive)))
+        gauge(
+            "needletail_cluster_engine_connected", "1 while the node reaches its engine.",
+            cluster.hasEngine ? 1 : 0)
+        gauge(
+            "needletail_cluster_pending_changes", "Changes that the engine has not stored yet.",
+            UInt64(cluster.unstored))
+        gauge(
+            "needletail_cluster_lag_seconds", "Age of the state that all members have on disk.",
+            UInt64(cluster.nodes.map(\.lagMs).max() ?? 0) / 1000)
+        counter("needletail_cluster_sent_changes", "Changes sent to other nodes.", cluster.sent)
+        counter("needletail_cluster_merged_changes", "Changes of other nodes.", cluster.merged)
+        counter(
+            "needletail_cluster_home_moves", "Moves of the home to this node.", cluster.arrivals)
     }
 
     private mutating func addFacts(_ snapshot: NodeSnapshot) {

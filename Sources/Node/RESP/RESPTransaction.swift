@@ -77,6 +77,8 @@ import Wire
     var waitsUntilMs: UInt64? = nil
     var waitsOn: [Int] = []
     var isParked = false
+    /// The cluster's home stays on this node until the transaction ends.
+    var holdsHome = false
 
     /// Whether a command's reply goes to the client unchanged, so that the coordinator need not
     /// read it.

@@ -196,21 +196,30 @@ extension Shard {
     mutating func publish(_ words: RESPWords, into out: inout RESPWriter) {
         out.integer(unsafe deliver(words[1], words[2]) { _ in true })
         // Every shard comes here, and one of them tells the other nodes.
-        if number == 0 { unsafe publishToNodes(words[1], words[2]) }
+        if number == 0 { unsafe publishToNodes(words[1], words[2], isSharded: false) }
     }
 
     /// Delivers a message that was published on another node.
     mutating func deliverPublished(
-        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer
+        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer, isSharded: Bool
     ) {
-        _ = unsafe deliver(channel, message) { _ in true }
+        _ =
+            unsafe isSharded
+            ? deliverSharded(channel, message) : deliver(channel, message) { _ in true }
     }
 
     /// SPUBLISH: the same for a channel that SSUBSCRIBE names. No pattern matches it.
     mutating func publishSharded(_ words: RESPWords, into out: inout RESPWriter) {
+        out.integer(unsafe deliverSharded(words[1], words[2]))
+        if number == 0 { unsafe publishToNodes(words[1], words[2], isSharded: true) }
+    }
+
+    private mutating func deliverSharded(
+        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer
+    ) -> Int {
         let state = unsafe resp
         var delivered = 0
-        var next = unsafe state.pointee.channels.firstSubscription(of: words[1], kind: .sharded)
+        var next = unsafe state.pointee.channels.firstSubscription(of: channel, kind: .sharded)
         while next != Channels.none {
             let index = unsafe state.pointee.channels.connection(of: next)
             next = unsafe state.pointee.channels.subscription(after: next)
@@ -218,12 +227,12 @@ extension Shard {
             push(to: transport.line(index)) { out in
                 out.push(3)
                 out.bulk("smessage")
-                unsafe out.bulk(words[1])
-                unsafe out.bulk(words[2])
+                unsafe out.bulk(channel)
+                unsafe out.bulk(message)
             }
             delivered += 1
         }
-        out.integer(delivered)
+        return delivered
     }
 
     /// Delivers a keyspace notification to those of this shard's subscribers that may read the

@@ -90,6 +90,7 @@ extension Shard {
     }
 
     private mutating func beginClaiming(_ place: UnsafeMutablePointer<RESPTransaction>) {
+        unsafe holdHome(for: place)
         unsafe place.pointee.claims = unsafe (0..<state.pointee.shardCount).map {
             ($0, KeyLocks.Claim())
         }
@@ -652,6 +653,7 @@ extension Shard {
         releaseLogRoom(unsafe transaction.pointee.reservedBytes)
         let resp = unsafe resp
         if unsafe transaction.pointee.writes { unsafe resp.pointee.activeWriters -= 1 }
+        if unsafe transaction.pointee.holdsHome { releaseHome() }
         let waitsOn = unsafe transaction.pointee.waitsOn
         let isParked =
             unsafe transaction.pointee.isParked

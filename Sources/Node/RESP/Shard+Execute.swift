@@ -238,6 +238,9 @@ extension Shard {
         case .notOwner: out.error(Self.noPermission)
         case .outOfMemory:
             out.error("OOM command not allowed when used memory > 'maxmemory'.")
+        case .tooLarge where isInCluster:
+            out.error(
+                "ERR a key is 1 to 1024 bytes, and a value in a cluster at most 14 MiB (a list: 7)")
         case .tooLarge: out.error("ERR a key is 1 to 1024 bytes")
         case .unwritable:
             out.error(

@@ -210,6 +210,12 @@ extension Shard {
             beginNextCommand(line)
             flushReplies(line)
             let left = here.count - size
+            if line.flags.contains(.awaitsHome) {
+                // The command's last byte stays in the input, and completes it once more.
+                unsafe arriving.pointee.count = size - 1
+                unsafe arriving.pointee.parser = RESPRequestParser()
+                return count - left - 1
+            }
             dropArrivingCommand(line)
             return count - left
         }

@@ -30,7 +30,7 @@ extension Shard {
                 return out.error("ERR timeout is not an integer or out of range")
             }
             guard timeout >= 0 else { return out.error("ERR timeout is negative") }
-            // A single node has no replicas, and none can join while the client waits.
+            // A single node has no replicas, and inside MULTI a member cannot wait for its own.
             out.integer(0)
         case .bgsave, .lastsave, .bgrewriteaof: saveCommand(facts, words, into: &out)
         case .replicaof, .slaveof:
@@ -58,6 +58,9 @@ extension Shard {
         if node.isMe { return out.error("ERR I tried hard but I can't forget myself...") }
         if node.isAlive {
             return out.error("ERR That node is alive: stop it first, or it has to join anew")
+        }
+        guard 2 * nodes.count(where: \.isAlive) > nodes.count else {
+            return out.error("CLUSTERDOWN Only a majority of the members can forget one")
         }
         forgetNode(node.origin)
         out.simple("OK")

@@ -43,7 +43,7 @@ public enum Node {
         let cluster = try door.enter()
         var keyspace = try keyspaceSettings(
             configuration, shardCount: shardCount, seed: KeyspaceSeed.open(directory.path))
-        keyspace.origin = cluster?.origin ?? 0
+        if let cluster { keyspace.share(as: cluster.origin) }
         let choice = try chooseIO(configuration)
 
         let certificates: Certificates?
@@ -120,7 +120,8 @@ public enum Node {
         let durability = try Durability.make(
             disk, in: directory.path, configuration, wakers: wakers)
         let exchange = try ClusterExchange(
-            shardWakers: wakers, startsNew: cluster?.isNew ?? false)
+            shardWakers: wakers, cluster: cluster)
+        unsafe state.pointee.desk.set(.cluster, cluster != nil)
         let report = ShardReport(expecting: shardCount)
         let listenerFD = listener.release()
         for number in 0..<shardCount {

@@ -223,7 +223,8 @@ extension Shard {
         }
     }
 
-    private mutating func release(_ bytes: UnsafeMutableRawBufferPointer, to target: Int) {
+    /// Hands a message to a shard, which may be this one, and frees it.
+    mutating func release(_ bytes: UnsafeMutableRawBufferPointer, to target: Int) {
         let message = UnsafeRawBufferPointer(bytes)
         if target == number {
             unsafe receive(message, from: number)

@@ -85,11 +85,23 @@ extension Shard {
         _ line: Line, _ shape: ReplyShape, _ table: TableNumber,
         _ settings: TableSettingsBody.Settings
     ) {
+        let ticket = awaitAnswer(line, shape)
+        withMajority { shard, hasMajority in
+            if hasMajority { return shard.storeSettings(table, settings, ticket: ticket) }
+            shard.deliver(ticket) { shard, line, shape in
+                shard.replyError(line, shape, .serviceUnavailable, ErrorText(Self.noMajority))
+            }
+        }
+    }
+
+    private mutating func storeSettings(
+        _ table: TableNumber, _ settings: TableSettingsBody.Settings, ticket: UInt64
+    ) {
         var info = store.tables[table]
         settings.apply(to: &info, inherited: store.tables.inherited)
         var room = InlineArray<128, UInt8>(repeating: 0)
         var span = room.mutableSpan
-        let ticket = awaitAnswer(line, shape)
+        holdHome()
         if let place = mail.pending.place(of: ticket) {
             unsafe mail.pending.places[Int(place)].recipient = .settings(table, settings)
         }
@@ -104,6 +116,7 @@ extension Shard {
                 onlyNew: false, ticket: ticket)
         }
         if !isPosted {
+            releaseHome()
             deliver(ticket) { shard, line, shape in
                 shard.replyError(line, shape, .serviceUnavailable, .tooBusy)
             }
@@ -117,6 +130,12 @@ extension Shard {
         let inherited = store.tables.inherited
         store.registry.change(table) { settings.apply(to: &$0, inherited: inherited) }
         store.registry.update(&store.tables)
-        deliver(ticket) { shard, line, shape in shard.replySettings(line, shape, table) }
+        releaseHome()
+        afterReceipts { shard, receipts in
+            shard.deliver(ticket) { shard, line, shape in
+                if receipts.isMajority { return shard.replySettings(line, shape, table) }
+                shard.replyError(line, shape, .serviceUnavailable, ErrorText(Self.unconfirmed))
+            }
+        }
     }
 }

@@ -44,6 +44,7 @@ import Machine
         self.keyspace = keyspace
         peers = Peers(start.exchange)
         peers.isNew = start.exchange.startsNew
+        peers.isSharing = start.exchange.startsAsMember
         durability = start.durability
         tables = Tables(seed: start.keyspace.seed, inherited: start.registry.inherited)
         ReservedTable.open(in: &tables)

@@ -58,7 +58,8 @@ extension Shard {
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
         switch submit(
-            work, withBody: !shape.contains(.headOnly), ticket: { $0.awaitAnswer(line, shape) })
+            work, from: line, withBody: !shape.contains(.headOnly),
+            ticket: { $0.awaitAnswer(line, shape) })
         {
         case .done(let outcome): replyOutcome(line, shape, outcome)
         case .pending: break
@@ -73,6 +74,9 @@ extension Shard {
         if let wanted = unsafe request.field(.xConsistency)?.bytes {
             // On one node 'strong' means that the write is on the disk.
             work.needsSync = wanted.equals("strong")
+            if work.needsSync, isInCluster {
+                return (.notImplemented, ErrorText(Self.noStrongTables))
+            }
             guard work.needsSync || wanted.equals("eventual") else {
                 return (.badRequest, "X-Consistency is eventual or strong")
             }

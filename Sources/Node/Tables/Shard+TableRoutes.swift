@@ -55,6 +55,9 @@ extension Shard {
         case .refused(let refusal):
             replyError(line, shape, .badRequest, unsafe refusal.sentence(in: request.body))
         case .settings(let settings):
+            if settings.consistency == .strong, isInCluster {
+                return replyError(line, shape, .notImplemented, ErrorText(Self.noStrongTables))
+            }
             guard let table = unsafe table(path.table, adding: true) else {
                 return replyError(line, shape, .insufficientStorage, .tooManyTables)
             }

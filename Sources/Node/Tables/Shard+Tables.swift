@@ -27,6 +27,9 @@ extension Shard {
         if !identify(request, &work), work.kind != .get {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
+        if isInCluster, unsafe request.field(.xConsistency)?.bytes.equals("strong") == true {
+            return replyError(line, shape, .notImplemented, ErrorText(Self.noStrongTables))
+        }
         if let refusal = prepare(&work, request) {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
@@ -45,7 +48,8 @@ extension Shard {
         addLocalRights(&work, line, request)
 
         switch submit(
-            work, withBody: !shape.contains(.headOnly), ticket: { $0.awaitAnswer(line, shape) })
+            work, from: line, withBody: !shape.contains(.headOnly),
+            ticket: { $0.awaitAnswer(line, shape) })
         {
         case .done(let outcome): replyOutcome(line, shape, outcome)
         case .pending: break

@@ -84,6 +84,8 @@ internal import Wire
         /// A request about many keys is in progress. Later requests wait, because they may concern
         /// the same keys.
         static let servesManyKeys = Flags(rawValue: 1 << 15)
+        /// Its next write waits until this node is the home of its cluster.
+        static let awaitsHome = Flags(rawValue: 1 << 24)
     }
 
     static let noBlock = UInt32.max

@@ -111,7 +111,7 @@ extension Shard {
         if acceptsNoMoreRequests, flags.contains(.waiting) { return close(line) }
         let hasOutput =
             line.firstBlock != Connection.noBlock
-            || line.pendingCount > 0 || holdsEvents(line)
+            || line.pendingCount > 0 || holdsEvents(line) || flags.contains(.awaitsHome)
 
         if !hasOutput, line.phase != .streaming, !flags.contains(.runnable) {
             if flags.contains(.closeAfterReply) { return linger(line) }

@@ -90,7 +90,7 @@ extension Shard {
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
 
         let id = unsafe request.id
-        switch submit(work, ticket: { unsafe $0.ask(line, session, id) }) {
+        switch submit(work, from: line, ticket: { unsafe $0.ask(line, session, id) }) {
         case .done(let outcome):
             if outcome.position > 0 { line.revealedTurn = turn.number }
             unsafe send(line, id, outcome)

@@ -97,7 +97,11 @@ extension Shard {
             let hash = unsafe key.name.withUnsafeBytes {
                 unsafe store.keyspace.hashing.hash(key.table, $0)
             }
-            if hasLocks, mustWait(hash) { locked.append(key) } else { serve(key) }
+            if (hasLocks && mustWait(hash)) || !claimHome() {
+                locked.append(key)
+            } else {
+                serve(key)
+            }
         }
         for key in locked {
             unsafe key.name.withUnsafeBytes { unsafe resp.pointee.waiting.note(key.table, $0) }
@@ -333,6 +337,7 @@ extension Shard {
     private mutating func tryAgain(_ ticket: UInt64) {
         let resp = unsafe resp
         guard let parked = unsafe resp.pointee.parked[ticket] else { return }
+        guard claimHome() else { return atHome { $0.tryAgain(ticket) } }
         guard mail.pending.hasFreeForRequest else {
             return unsafe resp.pointee.called.append(ticket)
         }

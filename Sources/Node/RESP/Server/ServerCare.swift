@@ -14,6 +14,8 @@ struct ServerCare: OptionSet {
     static let narrowMemory = ServerCare(rawValue: 4)
     /// SLOWLOG or LATENCY want to know of commands that take less than a reading of the clock pays for.
     static let timesAll = ServerCare(rawValue: 8)
+    /// The node belongs to a cluster.
+    static let cluster = ServerCare(rawValue: 128)
 }
 
 /// What the shards of a node share for Redis' own commands about the server.

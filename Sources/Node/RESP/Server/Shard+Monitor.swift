@@ -40,6 +40,10 @@ extension Shard {
             }
             return .isAnswered
         }
+        if care.contains(.cluster) {
+            let verdict = unsafe takeInCluster(line, session, facts, words)
+            if verdict != .carryOut { return verdict }
+        }
         let isQueued =
             unsafe session.pointee.queue != nil && facts.command != .exec
             && facts.command != .discard && facts.command != .multi

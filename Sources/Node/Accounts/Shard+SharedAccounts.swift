@@ -1,0 +1,56 @@
+import Identity
+import Machine
+import Wire
+
+/// Accounts in a cluster. A name or an e-mail address must never be given twice, so only a home with a
+/// majority writes an account. The client gets its reply when the other nodes have applied the change.
+extension Shard {
+    /// Writes an account, unless another node has changed it or has taken its e-mail address meanwhile.
+    mutating func storeShared(_ record: DeskRecord) {
+        guard let desk = unsafe accounts.desk,
+            let account = unsafe Account(encoded: record.value.span.bytes)
+        else { return accountStored(record.serial, .serviceUnavailable) }
+        let before = unsafe desk.pointee.logins.account(named: account.name)
+        withMajority { shard, hasMajority in
+            let owner = account.email.flatMap {
+                unsafe desk.pointee.logins.account(named: desk.pointee.logins.name(of: $0))
+            }
+            guard hasMajority, unsafe desk.pointee.logins.account(named: account.name) == before,
+                owner == nil || owner?.id == account.id
+            else {
+                shard.accounts.lacksMajority = !hasMajority
+                shard.accountStored(record.serial, .serviceUnavailable)
+                shard.accounts.lacksMajority = false
+                return
+            }
+            shard.accounts.storedAtHome.insert(record.serial)
+            shard.holdHome()
+            shard.store(record)
+        }
+    }
+
+    /// Sends the desk's reply. One that reports a change waits for the other nodes.
+    mutating func sendShared(_ reply: LoginReply, for answer: LoginAnswer, to asker: LoginAsker) {
+        switch answer {
+        case .busy where accounts.lacksMajority: refuse(asker, Self.noMajority)
+        case .created, .changed, .signedUp, .user:
+            afterReceipts { shard, receipts in
+                guard receipts.isMajority else { return shard.refuse(asker, Self.unconfirmed) }
+                shard.send(reply, to: asker)
+            }
+        case .loggedOut, .notRenewed, .opened:
+            afterReceipts { shard, _ in shard.send(reply, to: asker) }
+        default: send(reply, to: asker)
+        }
+    }
+
+    private mutating func send(_ reply: LoginReply, to asker: LoginAsker) {
+        sendAnswer(reply.status, reply.extras, reply.body, to: asker.shard, ticket: asker.ticket)
+    }
+
+    private mutating func refuse(_ asker: LoginAsker, _ sentence: StaticString) {
+        sendAnswer(
+            .serviceUnavailable, AnswerExtras(retryAfterS: 1), ErrorText(sentence).body,
+            to: asker.shard, ticket: asker.ticket)
+    }
+}

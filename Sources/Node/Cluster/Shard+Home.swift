@@ -1,0 +1,198 @@
+import Cluster
+import Keyspace
+import Machine
+import Synchronization
+
+/// A point that the cluster's thread wants every shard to reach. All parcels before it are done then.
+enum Barrier: Sendable {
+    /// The records of other nodes are merged and logged.
+    case merged
+    /// The thread has all changes that the shard has made so far.
+    case sent
+    /// The shard admits no more writes that need the home. Those that it has admitted are done, or have
+    /// reached the shard of their key.
+    case closed
+    /// After all shards are closed: the admitted writes are done, and the thread has their changes.
+    case drained
+}
+
+/// How many of the other members have applied this node's changes.
+struct Receipts: Sendable {
+    var count: Int
+    var others: Int
+
+    var isMajority: Bool { 2 * (count + 1) > others + 1 }
+}
+
+/// What waits on one shard for the home, for barriers and for receipts. Each waiting step has a slot
+/// among the pending replies or in the desk, which bounds their number.
+struct HomeGate {
+    enum Condition {
+        case closed
+        /// The requests that waited for locks, up to this number, have run.
+        case unlocked(Int)
+        /// The thread has the changes that were noted up to this count.
+        case sent(UInt64)
+    }
+
+    var isOpen = false
+    var hasAsked = false
+    var openedTurn: UInt32 = 0
+    /// Admitted work of several steps: transactions, and changes of accounts and rules.
+    var users = 0
+    var lines: Set<UInt32> = []
+    var steps: [(inout Shard, _ hasMajority: Bool) -> Void] = []
+    var barriers: [(number: UInt64, condition: Condition)] = []
+    var receiptSteps: [UInt64: (inout Shard, Receipts) -> Void] = [:]
+    var lastWait: UInt64 = 0
+}
+
+/// Writes that read first run only while this node is the cluster's home. See `Home`.
+extension Shard {
+    /// How long a change of rights waits for a member that is alive and does not confirm it.
+    private static var receiptWaitMs: Int64 { 10_000 }
+
+    static var noMajority: StaticString {
+        "Most nodes of the cluster are out of reach, so nothing was changed: try again"
+    }
+    static var unconfirmed: StaticString {
+        "Most nodes of the cluster did not confirm the change: it may still take effect"
+    }
+    static var noStrongTables: StaticString {
+        "A cluster of this version has no strong consistency: use eventual"
+    }
+
+    @inline(__always)
+    var isInCluster: Bool { mutating get { store.peers.isSharing } }
+
+    // MARK: Waiting for the home
+
+    /// Whether this node may carry out a write that reads first. If not, it asks for the home.
+    @inline(never)
+    mutating func claimHome() -> Bool {
+        guard isInCluster else { return true }
+        let isOpen = store.peers.gate.isOpen
+        if isOpen, turn.nowMs < store.peers.exchange.homeUntilMs.load(ordering: .acquiring) {
+            return true
+        }
+        if !store.peers.gate.hasAsked { store.peers.exchange.send(.wantHome(anew: isOpen)) }
+        store.peers.gate.hasAsked = true
+        return false
+    }
+
+    /// After `claimHome` has failed: the connection's input waits until the home is here.
+    mutating func awaitHome(_ line: Line) {
+        line.flags.insert(.awaitsHome)
+        store.peers.gate.lines.insert(line.number)
+    }
+
+    /// After `claimHome` has failed: calls `step` once the home is here.
+    mutating func atHome(_ step: @escaping (inout Shard) -> Void) {
+        store.peers.gate.steps.append { shard, _ in step(&shard) }
+    }
+
+    /// Asks all members for the home, and calls `step` with whether most of them have answered.
+    mutating func withMajority(_ step: @escaping (inout Shard, _ hasMajority: Bool) -> Void) {
+        guard isInCluster else { return step(&self, true) }
+        store.peers.gate.steps.append(step)
+        store.peers.exchange.send(.wantHome(anew: true))
+    }
+
+    /// The home stays on this node from `holdHome` until `releaseHome`.
+    mutating func holdHome() { store.peers.gate.users += 1 }
+    mutating func releaseHome() { store.peers.gate.users -= 1 }
+
+    mutating func openGate(hasMajority: Bool) {
+        store.peers.gate.isOpen = true
+        store.peers.gate.hasAsked = false
+        store.peers.gate.openedTurn = turn.number
+        let (steps, lines) = (store.peers.gate.steps, store.peers.gate.lines)
+        store.peers.gate.steps = []
+        store.peers.gate.lines = []
+        takeNewRules()
+        serveWaiting()
+        for step in steps { step(&self, hasMajority) }
+        for number in lines {
+            let line = transport.line(number)
+            guard line.flags.contains(.awaitsHome) else { continue }
+            line.flags.remove(.awaitsHome)
+            if line.state == .open { makeRunnable(line) }
+        }
+    }
+
+    // MARK: Receipts
+
+    /// Calls `step` once all living members, or `count` members, have applied the changes that this
+    /// node has made so far, or when the time is over.
+    mutating func afterReceipts(
+        count: Int? = nil, timeoutMs: Int64? = nil,
+        _ step: @escaping (inout Shard, Receipts) -> Void
+    ) {
+        guard isInCluster else { return step(&self, Receipts(count: 0, others: 0)) }
+        store.peers.gate.lastWait += 1
+        let wait = ReceiptWait(
+            shard: number, number: store.peers.gate.lastWait, count: count,
+            timeoutMs: timeoutMs ?? Self.receiptWaitMs)
+        store.peers.gate.receiptSteps[wait.number] = step
+        store.peers.exchange.send(.wantReceipts(wait))
+    }
+
+    /// Delivers a reply once all living members have applied the change that it reports.
+    mutating func deliverAfterReceipts(
+        _ ticket: UInt64, _ render: @escaping (inout Shard, Line, ReplyShape) -> Void
+    ) {
+        afterReceipts { shard, _ in shard.deliver(ticket, render) }
+    }
+
+    // MARK: Barriers
+
+    /// False: not in this turn.
+    mutating func begin(_ barrier: Barrier, number: UInt64) -> Bool {
+        let condition: HomeGate.Condition
+        switch barrier {
+        case .merged: condition = .sent(0)
+        case .sent:
+            noteLate()
+            condition = .sent(store.peers.notedCount)
+        case .closed:
+            // The connections that have waited get one turn first.
+            if store.peers.gate.openedTurn == turn.number { return false }
+            store.peers.gate.isOpen = false
+            condition = .closed
+        case .drained:
+            readMailboxes()
+            condition = .unlocked(unsafe resp.pointee.locks.waitingNumbers.upperBound)
+        }
+        store.peers.gate.barriers.append((number, condition))
+        return true
+    }
+
+    /// Reports the barriers that the shard has reached. Called after the commit point.
+    mutating func passBarriers() {
+        let barriers = store.peers.gate.barriers
+        store.peers.gate.barriers = []
+        for (number, var condition) in barriers {
+            if isMet(&condition) {
+                store.peers.exchange.send(.passed(number: number))
+            } else {
+                store.peers.gate.barriers.append((number, condition))
+            }
+        }
+    }
+
+    private mutating func isMet(_ condition: inout HomeGate.Condition) -> Bool {
+        switch condition {
+        case .closed:
+            publishMailboxes()
+            return store.peers.gate.users == 0 && !hasUnsentMail()
+        case .unlocked(let end):
+            guard unsafe resp.pointee.locks.waitingNumbers.lowerBound >= end, !hasLongHomeWrite
+            else { return false }
+            noteLate()
+            sendSafeChanges()
+            condition = .sent(store.peers.notedCount)
+            return isMet(&condition)
+        case .sent(let count): return store.peers.sentCount >= count
+        }
+    }
+}

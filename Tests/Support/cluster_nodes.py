@@ -1,0 +1,180 @@
+"""Members of a cluster as child processes, each in a network namespace of its own where that is allowed."""
+import os
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+
+from durable_node import Connection, Failure, until
+
+ADMIN = "the operator's secret"
+# An election takes up to 9 s, and TCP needs as long to notice that a partition has ended.
+PATIENCE_S = 120
+
+
+def run(command):
+    subprocess.run(command, shell=True, check=True)
+
+
+def enter_own_network():
+    """Runs the script again in a network of its own. False: this machine allows none."""
+    if os.environ.get("CLUSTER_NETWORK"):
+        run("ip link set lo up && ip link add hub type bridge && ip addr add 10.66.0.100/24 dev hub"
+            " && ip link set hub address 02:00:00:00:00:01 up")
+        return True
+    probe = "unshare -rn sh -c 'ip link add hub type bridge && ip link add v1 type veth && nsenter -V'"
+    if subprocess.run(probe, shell=True, capture_output=True).returncode != 0:
+        return False
+    os.execvpe("unshare", ["unshare", "-rn", sys.executable, *sys.argv],
+               {**os.environ, "CLUSTER_NETWORK": "1"})
+
+
+def free_port():
+    """A port that is free, as is its engine's. Both lie below those that the kernel gives to clients."""
+    while True:
+        port = random.SystemRandom().randrange(11000, 21000)
+        with suppress(OSError), socket.socket() as own, socket.socket() as engine:
+            own.bind(("127.0.0.1", port))
+            engine.bind(("127.0.0.1", port + 10000))
+            return port
+
+
+def together(work, things):
+    with ThreadPoolExecutor(len(things)) as pool:
+        return list(pool.map(work, things))
+
+
+def eventually(condition, what):
+    def holds():
+        with suppress(OSError):
+            return condition()
+    return until(holds, what, seconds=PATIENCE_S, pause=0.05)
+
+
+class Member:
+    def __init__(self, number, command, folder, has_network):
+        self.name = f"node{number}"
+        self.directory = os.path.join(folder, self.name)
+        self.command = [*command, "--dir", self.directory, "--shards", str(number % 3 + 1),
+                        "--node-id", self.name]
+        self.host, self.port = "127.0.0.1", free_port()
+        self.process = self.network = None
+        self.inside = ""
+        if has_network:
+            # It keeps the namespace, and ends when this script does.
+            self.network = subprocess.Popen(["unshare", "-n", "sh", "-c", "echo; exec cat"],
+                                            stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            self.network.stdout.readline()
+            self.host, self.inside = f"10.66.0.{number}", f"nsenter -n -t {self.network.pid}"
+            run(f"ip link add v{number} type veth peer name eth0 netns {self.network.pid}"
+                f" && ip link set v{number} master hub up && {self.inside} sh -c 'ip link set lo up"
+                f" && ip addr add {self.host}/24 dev eth0 && ip link set eth0 up'")
+
+    def start(self, member=None, *options):
+        listen = f"{'0.0.0.0' if self.network else self.host}:{self.port}"
+        join = [f"{member.host}:{member.port}"] if member else []
+        with open(self.directory + ".log", "ab") as log:
+            self.process = subprocess.Popen(
+                [*self.inside.split(), *self.command, *options, listen, *join],
+                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                env={"PATH": os.environ["PATH"], "NEEDLETAIL_SIGNUP": "open", "ADMIN_PASSWORD": ADMIN,
+                     "NEEDLETAIL_RATE": "1000000/s,1000000", "CLUSTER_SECRET": "a secret of the tests"})
+        return self
+
+    def wait_ready(self):
+        def is_ready():
+            if self.process.poll() is not None:
+                raise Failure(f"{self.name} ended with {self.process.returncode}")
+            return self.ask("GET", "/ready").status == 200
+        eventually(is_ready, f"{self.name} does not become ready")
+
+    def log(self):
+        with suppress(FileNotFoundError), open(self.directory + ".log", errors="replace") as file:
+            return file.read()
+        return ""
+
+    def signal(self, number):
+        """Sends a signal to the node and its engine, as if it hit their machine."""
+        if not self.process or self.process.poll() is not None:
+            return
+        with suppress(OSError, ValueError), open(self.directory + "/engine/engine.pid") as file:
+            engine = int(file.read())
+            with open(f"/proc/{engine}/cmdline") as command:
+                if self.directory in command.read():
+                    os.kill(engine, number)
+        self.process.send_signal(number)
+
+    def kill(self):
+        self.signal(signal.SIGKILL)
+        if self.process:
+            self.process.wait()
+
+    def drain(self):
+        self.process.terminate()
+        if self.process.wait(PATIENCE_S) != 0:
+            raise Failure(f"SIGTERM ended {self.name} with {self.process.returncode}")
+
+    def wipe(self):
+        self.kill()
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def cut(self, others, verb="add"):
+        for other in others:
+            run(f"{self.inside} ip route {verb} blackhole {other.host}"
+                f" && {other.inside} ip route {verb} blackhole {self.host}")
+
+    def ask(self, *request, **more):
+        with closing(Connection(self, PATIENCE_S)) as connection:
+            return connection.ask(*request, **more)
+
+    def expect(self, status, *request, **more):
+        answer = self.ask(*request, **more)
+        if answer.status != status:
+            raise Failure(f"{self.name} answered {request[:2]} with {answer}, not {status}")
+        return answer
+
+    def redis(self, *words):
+        with closing(Redis(self)) as redis:
+            return redis(*words)
+
+    def hears(self):
+        return self.ask("GET", "/stats").json["cluster"]["alive"]
+
+
+class Refusal(Failure):
+    """An error reply of RESP."""
+
+
+class Redis(Connection):
+    def __init__(self, node):
+        super().__init__(node, PATIENCE_S)
+        self("AUTH", ADMIN)
+
+    def __call__(self, *words):
+        return self.pipeline(words)[0]
+
+    def pipeline(self, *commands):
+        self.post(*commands)
+        return [self.reply() for _ in commands]
+
+    def post(self, *commands):
+        self.send("".join(
+            f"*{len(words)}\r\n" + "".join(f"${len(str(word))}\r\n{word}\r\n" for word in words)
+            for words in commands).encode())
+
+    def reply(self):
+        line = self.line().decode()
+        kind, text = line[0], line[1:]
+        if kind == "-":
+            raise Refusal(text)
+        if kind in "+:":
+            return int(text) if kind == ":" else text
+        if text == "-1":
+            return None
+        if kind == "*":
+            return [self.reply() for _ in range(int(text))]
+        return self.take(int(text) + 2)[:-2].decode()
