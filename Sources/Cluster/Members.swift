@@ -1,7 +1,7 @@
 /// Who belongs to the cluster, who was heard from lately, and which node is home to a group.
 ///
-/// The home node decides the operations that read first, so that no update is lost in an eventual table
-/// and nobody refuses the appends of a strong one. Nodes may differ for a moment about who is alive, and
+/// The home node of a group decides for its strong tables, so that nobody refuses their appends. Eventual
+/// tables have `Home` instead. Nodes may differ for a moment about who is alive, and
 /// then about a home too: that costs refusals in a strong table, never a write.
 public struct Members: Sendable {
     public let me: Origin

@@ -10,6 +10,12 @@ public enum Note: Equatable, Sendable {
     case receipt(Mark)
     /// The sender shuts down, so nobody has to wait for it.
     case farewell
+    /// Where does the receiver's chain end, with all writes that it has acknowledged?
+    case askEnd(id: UInt64)
+    case end(id: UInt64, Mark)
+    /// How many subscribers does a key have on the receiver?
+    case askSubscribers(id: UInt64, table: [UInt8], key: [UInt8])
+    case subscribers(id: UInt64, UInt32)
 
     public func packed(from sender: Origin) -> [UInt8] {
         var packer = Packer()
@@ -34,6 +40,22 @@ public enum Note: Equatable, Sendable {
             packer.put(UInt8(4))
             packer.put(mark)
         case .farewell: packer.put(UInt8(5))
+        case .askEnd(let id):
+            packer.put(UInt8(6))
+            packer.put(id)
+        case .end(let id, let mark):
+            packer.put(UInt8(7))
+            packer.put(id)
+            packer.put(mark)
+        case .askSubscribers(let id, let table, let key):
+            packer.put(UInt8(8))
+            packer.put(id)
+            packer.put(table)
+            packer.put(key)
+        case .subscribers(let id, let count):
+            packer.put(UInt8(9))
+            packer.put(id)
+            packer.put(count)
         }
         return packer.bytes
     }
@@ -57,6 +79,12 @@ public enum Note: Equatable, Sendable {
         case 3: note = .check(from.takeMark())
         case 4: note = .receipt(from.takeMark())
         case 5: note = .farewell
+        case 6: note = .askEnd(id: from.take(UInt64.self))
+        case 7: note = .end(id: from.take(UInt64.self), from.takeMark())
+        case 8:
+            note = .askSubscribers(
+                id: from.take(UInt64.self), table: from.takeBytes(), key: from.takeBytes())
+        case 9: note = .subscribers(id: from.take(UInt64.self), from.take(UInt32.self))
         default: return nil
         }
         return from.isWhole ? (sender, note) : nil

@@ -162,6 +162,13 @@ public struct Replica: Sendable {
         return marks
     }
 
+    /// Whether this node has the writes of a stamp's origin, up to that stamp. `mark` is a later place in
+    /// the origin's chain, if one is known. Nothing more will come from an origin that is no member.
+    public func has(_ stamp: Stamp, before mark: Mark?) -> Bool {
+        guard let cursor = members[stamp.origin]?.cursor else { return true }
+        return cursor.claim >= stamp || mark.map { cursor.mark >= $0 } ?? false
+    }
+
     /// Whether all that the others have said is here, as far as this node knows.
     public var isCaughtUp: Bool {
         !isNew && members.values.allSatisfy { !$0.hasGap && !$0.needsCopy }

@@ -1,4 +1,6 @@
 """What docs/cluster.md promises, tried on three nodes. Each test leaves all of them running."""
+import os
+import re
 import signal
 import socket
 
@@ -155,6 +157,37 @@ def after_wait_every_node_reads_the_write(nodes, spare):
 
 
 @BRIEF.append
+def a_read_with_the_token_of_a_write_sees_it(nodes, spare):
+    admin = log_in(nodes[0], "admin", ADMIN)
+    for turn in range(12):
+        writer, value = nodes[turn // 4], f"{turn} " * 3000
+        write = [(201, "PUT", "/t/key/k", {"value": value}), (200, "POST", "/t/store", {"k": value}),
+                 (200, "DELETE", "/t/key/k", None)][turn % 3]
+        token = "X-Needletail-Token: " + writer.expect(*write, admin).headers["x-needletail-token"]
+        for node in nodes:
+            same(node.ask("GET", "/t/key/k", headers=[token]).json.get("value"), write[3] and value)
+    nodes[0].expect(400, "GET", "/t/key/k", headers=["X-Needletail-Token: nonsense"])
+
+
+@BRIEF.append
+def subscribers_of_all_nodes_add_up(nodes, spare):
+    streams = [Connection(node) for node in [nodes[0], nodes[1], nodes[1]]]
+    for stream in streams:
+        stream.send(request("GET", "/rooms/subscribe/7"))
+    for node in nodes:
+        eventually(lambda: node.ask("GET", "/rooms/subscribers/7").json == {"count": 3}, "the count is not 3")
+    nodes[0].expect(200, "PUT", "/rooms", {"read": "admin"}, log_in(nodes[0], "admin", ADMIN))
+    nodes[2].expect(401, "GET", "/rooms/subscribers/7")
+
+
+@BRIEF.append
+def the_alert_rules_name_metrics_that_exist(nodes, spare):
+    metrics = nodes[0].expect(200, "GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+    with open(os.path.join(os.path.dirname(__file__), "../../deploy/cluster-alerts.yaml")) as file:
+        same(set(re.findall(r"needletail_\w+", file.read())) - set(metrics.split()), set())
+
+
+@BRIEF.append
 def strong_consistency_is_refused(nodes, spare):
     admin = log_in(nodes[0], "admin", ADMIN)
     nodes[0].expect(501, "PUT", "/ledger", {"consistency": "strong"}, admin)
@@ -178,6 +211,19 @@ def a_value_too_long_to_travel_is_refused(nodes, spare):
     nodes[0].redis("RPUSH", "huge", "x" * 6_000_000)
     same("in a cluster" in refused(nodes[1], "RPUSH", "huge", "x" * 6_000_000), True)
     same(nodes[2].redis("LPOP", "huge"), "x" * 6_000_000)
+
+
+@LONG.append
+def a_write_of_another_node_waits_for_a_running_script(nodes, spare):
+    script = ("local first = redis.call('GET', KEYS[1]) for i = 1, 3000 do"
+              " if redis.call('GET', KEYS[1]) ~= first then return 'changed' end end return 'same'")
+    reader, writer = Redis(nodes[0]), Redis(nodes[1])
+    reader.post(*[("EVAL", script, 1, "steady")] * 5)
+    for value in range(1000):
+        writer("SET", "steady", value)
+    same([reader.reply() for _ in range(5)], ["same"] * 5)
+    settle(nodes)
+    same(reader("GET", "steady"), "999")
 
 
 @LONG.append
@@ -217,6 +263,8 @@ def a_node_that_is_cut_off_gives_no_name_and_revives_no_key(nodes, spare):
     alone.expect(503, "PUT", "/notes", {"read": "public"}, admin)
     same(Redis(alone).pipeline(("INCR", "alone"), ("WAIT", 1, 1500)), [1, 0])
     same(refused(alone, "CLUSTER", "FORGET", others[0].name).split()[0], "CLUSTERDOWN")
+    token = others[0].expect(201, "PUT", "/t/key/far", {"value": 1}, admin).headers["x-needletail-token"]
+    alone.expect(503, "GET", "/t/key/far", headers=[f"X-Needletail-Token: {token}"])
     alone.cut(others, "del")
     settle(nodes)
     for node in nodes:

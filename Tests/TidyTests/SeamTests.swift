@@ -45,13 +45,14 @@ private let doors: [String: [String]] = [
 
     // The subscriptions of a WebSocket are a stream in another format.
     "streams.audience": ["Operations", "Transport", "WebSocket"],
-    "streams.publisher": ["Mail", "Store", "Tables"],
+    "streams.publisher": ["Cluster", "Mail", "Store", "Tables"],
 
     "accounts.authenticator": [], "accounts.rates": ["HTTP", "Tables", "WebSocket"],
     "accounts.desk": ["Cluster", "Durability"], "accounts.keyRing": ["Cluster"],
 
     // A request's head, and room to decode its target, for whoever serves a route.
-    "http.head": ["Accounts"], "http.scratch": ["Accounts", "Operations", "Tables", "WebSocket"],
+    "http.head": ["Accounts", "Cluster"],
+    "http.scratch": ["Accounts", "Operations", "Tables", "WebSocket"],
     "http.aheadHashes": ["RESP"], "http.okHead": ["Tables"], "http.listingSerial": ["Tables"],
     "http.socketSerial": ["WebSocket"], "http.plainTable": ["Tables"],
 ]

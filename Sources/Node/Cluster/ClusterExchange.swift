@@ -33,6 +33,8 @@ import Synchronization
         /// This node is the home until the next barrier `closed`.
         case home(hasMajority: Bool)
         case receipts(number: UInt64, Receipts)
+        case inquired(number: UInt64, Int?)
+        case countSubscribers(table: [UInt8], key: [UInt8], id: UInt64, asker: Origin)
     }
 
     enum ForThread: Sendable {
@@ -47,6 +49,8 @@ import Synchronization
         case passed(number: UInt64)
         case wantHome(anew: Bool)
         case wantReceipts(ReceiptWait)
+        case inquire(Inquiry)
+        case tell(Note, to: Origin)
         /// The member with this origin is gone for good.
         case forget(Origin)
         case stop
@@ -63,13 +67,15 @@ import Synchronization
     let mergingBytes = Atomic(0)
     /// Until when the shards may act as the home, by the monotonic clock.
     let homeUntilMs = Atomic<UInt64>(0)
+    /// The highest stamp of this node's own writes.
+    let newestStamp = Atomic<UInt64>(0)
     /// What others are told of the cluster; nil: the node is alone.
     let view = Guarded<ClusterView?>(nil)
 
     /// The node has joined a cluster and has nothing yet, so clients wait from the start on.
     let startsNew: Bool
-    /// The node belongs to a cluster from its first request on.
-    let startsAsMember: Bool
+    /// The node's origin, if it belongs to a cluster from its first request on; otherwise 0.
+    let startsAs: Origin
     /// How to start the thread; nil: there is no CLUSTER_SECRET, or it runs.
     private let launch = Guarded<(@Sendable () -> Void)?>(nil)
     private let isRunning = Atomic(false)
@@ -77,7 +83,7 @@ import Synchronization
     init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
         self.shardWakers = shardWakers
         startsNew = cluster?.isNew ?? false
-        startsAsMember = cluster != nil
+        startsAs = cluster?.origin ?? 0
         shards = shardWakers.map { _ in Guarded([]) }
         unsafe hasParcels = .allocate(capacity: shardWakers.count)
         for shard in shardWakers.indices {

@@ -68,6 +68,11 @@ extension ClusterThread {
             setBarrier(.merged) { $0.send(.receipt(mark), to: sender) }
         case .receipt(let mark): receipts[sender] = max(mark, receipts[sender] ?? mark)
         case .farewell: members.add(sender, at: 0)
+        case .askEnd(let id): tellEnd(id, to: sender)
+        case .end(let id, let mark): inquiries[id]?.mark = mark
+        case .askSubscribers(let id, let table, let key):
+            exchange.sendAll(.countSubscribers(table: table, key: key, id: id, asker: sender))
+        case .subscribers(let id, let count): inquiries[id]?.counts[sender] = Int(count)
         }
     }
 

@@ -100,6 +100,7 @@ final class ClusterThread {
     var receipts: [Origin: Mark] = [:]
     var receiptWaits: [(wait: ReceiptWait, mark: Mark, endMs: Int64)] = []
     var checkDueMs: Int64 = 0
+    var inquiries: [UInt64: Inquiry] = [:]
 
     // Members.
     /// `CLUSTER FORGET` has named them, and the document still has them.
@@ -298,6 +299,7 @@ final class ClusterThread {
         }
         tendHome()
         tendReceipts()
+        tendInquiries()
         if nowMs >= tendDueMs {
             tendDueMs = nowMs + 1000
             if let line = keeper?.tend(areOthersHealthy: false) {
@@ -377,6 +379,8 @@ final class ClusterThread {
         case .passed(let number): passed(number)
         case .wantHome(let anew): home.want(anew: anew, at: nowMs)
         case .wantReceipts(let wait): begin(wait)
+        case .inquire(let inquiry): begin(inquiry)
+        case .tell(let note, let origin): send(note, to: origin)
         case .published(let channel, let message, let isSharded):
             var packer = Packer()
             packer.put(Batch.format)

@@ -38,6 +38,8 @@ import Keyspace
     let exchange: ClusterExchange
     /// Other nodes have these records, too.
     var isSharing = false
+    /// This node's number in stamps.
+    var origin: Origin = 0
     /// The first copy of all records is still to come.
     var isNew = false
     /// The changes that are being recorded come from another node.

@@ -24,6 +24,9 @@ extension Shard {
         if store.peers.isMerging, change.kind != .evicted { return }
         guard change.position > 0, change.kind != .expired, !Self.isForThisNode(change.table)
         else { return }
+        if change.stamp.origin == store.peers.origin {
+            store.peers.exchange.newestStamp.max(change.stamp.rawValue, ordering: .relaxed)
+        }
         // A record that expires before it is sent would leave its former value on the other nodes.
         if change.kind == .updated, change.record.valueCount >= Peers.longBytesMin,
             change.record.expiresAt == 0 || change.record.expiresAt > turn.wallMs + Peers.lifeMsMin
@@ -171,6 +174,7 @@ extension Shard {
         case .share(let origin, let stamp, let isNew):
             store.keyspace.share(as: origin, after: stamp)
             store.peers.isSharing = true
+            store.peers.origin = origin
             unsafe state.pointee.desk.set(.cluster, true)
             store.peers.isNew = isNew
         case .open:
@@ -193,6 +197,11 @@ extension Shard {
         case .receipts(let number, let receipts):
             let step = store.peers.gate.receiptSteps.removeValue(forKey: number)
             step?(&self, receipts)
+        case .inquired(let number, let result):
+            let step = store.peers.gate.inquirySteps.removeValue(forKey: number)
+            step?(&self, result)
+        case .countSubscribers(let table, let key, let id, let asker):
+            tellSubscribers(table, key, id: id, to: asker)
         case .published(let channel, let message, let isSharded):
             unsafe channel.withUnsafeBytes { channel in
                 unsafe message.withUnsafeBytes {

@@ -44,6 +44,9 @@ struct HomeGate {
     var steps: [(inout Shard, _ hasMajority: Bool) -> Void] = []
     var barriers: [(number: UInt64, condition: Condition)] = []
     var receiptSteps: [UInt64: (inout Shard, Receipts) -> Void] = [:]
+    var inquirySteps: [UInt64: (inout Shard, Int?) -> Void] = [:]
+    /// The token that each waiting connection has sent.
+    var tokens: [UInt32: UInt64] = [:]
     var lastWait: UInt64 = 0
 }
 

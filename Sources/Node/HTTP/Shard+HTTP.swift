@@ -38,6 +38,7 @@ extension Shard {
     private mutating func takeHead(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Int {
         let head = unsafe self.http.head
         if unsafe mustWait(line, raw) || awaitsSignature(line, raw) { return 0 }
+        if isInCluster, unsafe awaitsWrite(line, raw) { return 0 }
         line.turnRequests &-= 1
         // The head is complete, so its deadline ends. The next head gets its own.
         if line.deadlineMeaning == .head {

@@ -45,6 +45,12 @@ import Machine
     var ifMatch: UnsafeRawBufferPointer? = nil
     var ifNoneMatch: UnsafeRawBufferPointer? = nil
 
+    /// For `listeners`, which has no use for a lifetime: the subscribers on other nodes.
+    var subscribersElsewhere: Int {
+        get { Int(ttlMs) }
+        set { ttlMs = Int64(newValue) }
+    }
+
     /// Whether it is a write whose effect depends on the record that it finds.
     var readsFirst: Bool {
         unsafe kind == .patch || (kind != .get && (ifMatch != nil || ifNoneMatch != nil))

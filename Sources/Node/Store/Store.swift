@@ -44,7 +44,8 @@ import Machine
         self.keyspace = keyspace
         peers = Peers(start.exchange)
         peers.isNew = start.exchange.startsNew
-        peers.isSharing = start.exchange.startsAsMember
+        peers.origin = start.exchange.startsAs
+        peers.isSharing = peers.origin > 0
         durability = start.durability
         tables = Tables(seed: start.keyspace.seed, inherited: start.registry.inherited)
         ReservedTable.open(in: &tables)

@@ -271,15 +271,54 @@ extension Shard {
             let table = unsafe store.registry.number(
                 listenedTo: path.table, updating: &store.tables)
         else {
+            if isInCluster { return countInCluster(line, shape, path, work.asker) }
             return replyOutcome(line, shape, Outcome(status: .ok, body: .count(0)))
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
         addLocalRights(&work, line, request)
+        if isInCluster { return countInCluster(line, shape, path, work.asker) }
         switch submit(work, ticket: { $0.awaitAnswer(line, shape) }) {
         case .done(let outcome): replyOutcome(line, shape, outcome)
         case .pending: break
         case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
+        }
+    }
+
+    /// Asks the other nodes first. The key's shard then checks the client's rights and adds its own count.
+    private mutating func countInCluster(
+        _ line: Line, _ shape: ReplyShape, _ path: TablePath, _ asker: Asker
+    ) {
+        let (name, key) = unsafe (Array(path.table), Array(path.key))
+        let ticket = awaitAnswer(line, shape)
+        inquire(.subscribers(table: name, key: key)) { shard, count in
+            let submitted = count.map { shard.count(name, key, asker, adding: $0, ticket: ticket) }
+            switch submitted ?? .busy {
+            case .done(let outcome): shard.deliver(ticket) { $0.replyOutcome($1, $2, outcome) }
+            case .pending: break
+            case .busy:
+                shard.deliver(ticket) { $0.replyError($1, $2, .serviceUnavailable, .tooBusy) }
+            }
+        }
+    }
+
+    private mutating func count(
+        _ name: [UInt8], _ key: [UInt8], _ asker: Asker, adding others: Int, ticket: UInt64
+    ) -> Submitted {
+        let table = unsafe name.withUnsafeBytes {
+            unsafe store.registry.number(listenedTo: $0, updating: &store.tables)
+        }
+        guard let table else {
+            // A table that nobody has written to has the inherited rules.
+            let isOpen = store.registry.inherited.reading(asker).admits(isNamed: false)
+            return .done(Outcome(status: .ok, body: .count(isOpen ? others : 0)))
+        }
+        return unsafe key.withUnsafeBytes { key in
+            var work = unsafe TableWork(
+                kind: .listeners, asker: asker, table: table,
+                hash: store.keyspace.hashing.hash(table, key), key: key)
+            work.subscribersElsewhere = others
+            return submit(work, ticket: { _ in ticket })
         }
     }
 }

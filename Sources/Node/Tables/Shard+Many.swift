@@ -89,7 +89,10 @@ extension Shard {
         let keysRequest = UnsafeMutablePointer<ManyKeysRequest>.allocate(capacity: 1)
         unsafe keysRequest.initialize(
             to: ManyKeysRequest(
-                kind: kind, ticket: awaitAnswer(line, shape), work: work, body: body,
+                kind: kind,
+                ticket: awaitAnswer(
+                    line, isInCluster && kind == .store ? shape.union(.withToken) : shape),
+                work: work, body: body,
                 scratch: room, walk: walk,
                 overridden: walk.overridden(count: keyCount, hashing: store.keyspace.hashing),
                 isChecking: kind == .store,

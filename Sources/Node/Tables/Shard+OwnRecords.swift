@@ -46,6 +46,7 @@ extension Shard {
         case .put: work.kind = .put
         default: work.kind = .delete
         }
+        let shape = isInCluster && work.kind != .get ? shape.union(.withToken) : shape
         guard let user = tenant(line, request, shape, &work) else { return }
         unsafe work.ifMatch = unsafe request.field(.ifMatch)
         unsafe work.ifNoneMatch = unsafe request.field(.ifNoneMatch)

@@ -14,7 +14,7 @@ extension Shard {
     mutating func routeKey(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
-        let shape = request.shapeOfLongReply(shape)
+        var shape = request.shapeOfLongReply(shape)
         var work = unsafe TableWork(kind: .get, table: 0, hash: 0, key: path.key)
         switch request.method {
         case .get, .head: work.kind = .get
@@ -27,8 +27,11 @@ extension Shard {
         if !identify(request, &work), work.kind != .get {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
-        if isInCluster, unsafe request.field(.xConsistency)?.bytes.equals("strong") == true {
-            return replyError(line, shape, .notImplemented, ErrorText(Self.noStrongTables))
+        if isInCluster {
+            if work.kind != .get { shape.insert(.withToken) }
+            if unsafe request.field(.xConsistency)?.bytes.equals("strong") == true {
+                return replyError(line, shape, .notImplemented, ErrorText(Self.noStrongTables))
+            }
         }
         if let refusal = prepare(&work, request) {
             return replyError(line, shape, refusal.status, refusal.sentence)
@@ -49,7 +52,7 @@ extension Shard {
 
         switch submit(
             work, from: line, withBody: !shape.contains(.headOnly),
-            ticket: { $0.awaitAnswer(line, shape) })
+            ticket: { [shape] in $0.awaitAnswer(line, shape) })
         {
         case .done(let outcome): replyOutcome(line, shape, outcome)
         case .pending: break
@@ -148,7 +151,7 @@ extension Shard {
             }
             let count = unsafe streams.publisher.interest.listeners(
                 of: work.table, work.hash, work.key)
-            return Outcome(status: .ok, body: .count(count))
+            return Outcome(status: .ok, body: .count(count + work.subscribersElsewhere))
         }
 
         // The reply contains the record, so there must be memory for it before anything is written.
@@ -469,6 +472,7 @@ extension Shard {
             HTTPReplyHead.field(
                 "Retry-After", decimal: UInt64(extras.retryAfterS), into: &writer)
         }
+        if shape.contains(.withToken) { writeToken(into: &writer) }
         if extras.noStore { HTTPReplyHead.field("Cache-Control", "no-store", into: &writer) }
         HTTPReplyHead.finish(into: &writer)
         return writer

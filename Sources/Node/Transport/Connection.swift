@@ -86,6 +86,9 @@ internal import Wire
         static let servesManyKeys = Flags(rawValue: 1 << 15)
         /// Its next write waits until this node is the home of its cluster.
         static let awaitsHome = Flags(rawValue: 1 << 24)
+        /// Its request waits for the write that its `X-Needletail-Token` names; or that is here now.
+        static let awaitsWrite = Flags(rawValue: 1 << 25)
+        static let hasWrite = Flags(rawValue: 1 << 26)
     }
 
     static let noBlock = UInt32.max

@@ -111,7 +111,8 @@ extension Shard {
         if acceptsNoMoreRequests, flags.contains(.waiting) { return close(line) }
         let hasOutput =
             line.firstBlock != Connection.noBlock
-            || line.pendingCount > 0 || holdsEvents(line) || flags.contains(.awaitsHome)
+            || line.pendingCount > 0 || holdsEvents(line)
+            || !flags.isDisjoint(with: [.awaitsHome, .awaitsWrite])
 
         if !hasOutput, line.phase != .streaming, !flags.contains(.runnable) {
             if flags.contains(.closeAfterReply) { return linger(line) }

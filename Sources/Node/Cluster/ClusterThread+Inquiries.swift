@@ -1,0 +1,70 @@
+import Cluster
+import Keyspace
+
+/// A question to other members, on behalf of a client.
+struct Inquiry: Sendable {
+    enum Subject: Sendable {
+        /// Waits until this node has the writes of the stamp's origin, up to the stamp.
+        case writes(upTo: Stamp)
+        /// Adds up the subscribers of a key in the shared space.
+        case subscribers(table: [UInt8], key: [UInt8])
+    }
+
+    var subject: Subject
+    var shard: Int
+    var number: UInt64
+
+    var endMs: Int64 = 0
+    var repeatMs: Int64 = 0
+    var counts: [Origin: Int] = [:]
+    /// The end of the origin's chain, some time after the write.
+    var mark: Mark?
+}
+
+extension ClusterThread {
+    private static let inquiryMs: Int64 = 5000
+    private static let inquireEveryMs: Int64 = 200
+
+    func begin(_ inquiry: Inquiry) {
+        var inquiry = inquiry
+        inquiry.endMs = nowMs + Self.inquiryMs
+        // A late answer to an earlier run must not match.
+        inquiries[UInt64.random(in: 0 ... .max)] = inquiry
+    }
+
+    func tendInquiries() {
+        for (id, inquiry) in inquiries {
+            let question: Note
+            var silent: [Origin] = []
+            let result: Int?
+            switch inquiry.subject {
+            case .writes(let stamp):
+                question = .askEnd(id: id)
+                if inquiry.mark == nil { silent = [stamp.origin] }
+                result = replica?.has(stamp, before: inquiry.mark) == true ? 0 : nil
+            case .subscribers(let table, let key):
+                question = .askSubscribers(id: id, table: table, key: key)
+                silent = living.filter { inquiry.counts[$0] == nil }
+                let isOver = silent.isEmpty || nowMs >= inquiry.endMs
+                result = isOver ? inquiry.counts.values.reduce(0, +) : nil
+            }
+            if result != nil || nowMs >= inquiry.endMs {
+                inquiries[id] = nil
+                setBarrier(.merged) {
+                    $0.exchange.send(.inquired(number: inquiry.number, result), to: inquiry.shard)
+                }
+            } else if nowMs >= inquiry.repeatMs {
+                inquiries[id]?.repeatMs = nowMs + Self.inquireEveryMs
+                for origin in silent { send(question, to: origin) }
+            }
+        }
+    }
+
+    func tellEnd(_ id: UInt64, to asker: Origin) {
+        setBarrier(.sent) { thread in
+            // Until then the chain lacks writes from before this start.
+            guard let replica = thread.replica, !replica.isRepeating else { return }
+            thread.send(.end(id: id, replica.end), to: asker)
+        }
+    }
+}
