@@ -16,6 +16,8 @@ public enum Note: Equatable, Sendable {
     /// How many subscribers does a key have on the receiver?
     case askSubscribers(id: UInt64, table: [UInt8], key: [UInt8])
     case subscribers(id: UInt64, UInt32)
+    /// The sender has a gap in the receiver's chain.
+    case resend(after: Mark)
 
     public func packed(from sender: Origin) -> [UInt8] {
         var packer = Packer()
@@ -56,6 +58,9 @@ public enum Note: Equatable, Sendable {
             packer.put(UInt8(9))
             packer.put(id)
             packer.put(count)
+        case .resend(let mark):
+            packer.put(UInt8(10))
+            packer.put(mark)
         }
         return packer.bytes
     }
@@ -85,6 +90,7 @@ public enum Note: Equatable, Sendable {
             note = .askSubscribers(
                 id: from.take(UInt64.self), table: from.takeBytes(), key: from.takeBytes())
         case 9: note = .subscribers(id: from.take(UInt64.self), from.take(UInt32.self))
+        case 10: note = .resend(after: from.takeMark())
         default: return nil
         }
         return from.isWhole ? (sender, note) : nil

@@ -87,6 +87,8 @@ public struct Replica: Sendable {
     public static let heartbeatMs: Int64 = 500
     public static let storeEveryMs: Int64 = 50
     static let replyWaitMs: Int64 = 1000
+    /// About 4 MB for one request, which leaves the link room for other live messages.
+    static let resentBatchesMax = 16
     /// How far ahead stamps are reserved: a start is at most this far ahead of its clock.
     static let reservedAheadMs: Int64 = 5000
 
@@ -315,6 +317,25 @@ public struct Replica: Sendable {
         store(at: now, &outputs, &records)
         for member in members.keys.sorted() { fetch(member, at: now, &outputs) }
         moveHorizon(&records)
+        return outputs
+    }
+
+    /// The members whose chains have a gap here, each with the mark before the gap.
+    public var gaps: [Origin: Mark] {
+        members.compactMapValues { $0.hasGap ? $0.cursor.mark : nil }
+    }
+
+    /// Publishes changes again that a member has missed and `E` does not have, as without a majority.
+    public func resend(after mark: Mark) -> [Output] {
+        // What comes before the outbox has to be read from `E` first.
+        var position = mark.epoch == epoch ? mark.position : 0
+        guard position >= outboxStart else { return [] }
+        var outputs: [Output] = []
+        while position < published, outputs.count < Replica.resentBatchesMax {
+            let batch = batch(after: position)
+            position = batch.last
+            outputs.append(.publish(batch))
+        }
         return outputs
     }
 

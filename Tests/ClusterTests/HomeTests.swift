@@ -94,7 +94,7 @@ import Testing
         let mark = Mark(2, 3)
         let notes: [Note] = [
             .ask(ticket: 1), .grant(ticket: 1, marks: Self.start), .check(mark), .receipt(mark),
-            .farewell, .askEnd(id: 4), .end(id: 4, mark),
+            .farewell, .resend(after: mark), .askEnd(id: 4), .end(id: 4, mark),
             .askSubscribers(id: 4, table: [1], key: [2]), .subscribers(id: 4, 5),
         ]
         for note in notes {

@@ -285,10 +285,16 @@ def a_node_gets_the_writes_of_one_that_died_while_it_was_away(nodes, spare):
 
 
 @LONG.append
-def a_dead_member_is_forgotten(nodes, spare):
+def two_of_four_go_on_and_a_dead_member_is_forgotten(nodes, spare):
     spare.start(nodes[1]).wait_ready()
+    same(spare.redis("INCR", "half"), 1)
     settle([*nodes, spare])
     spare.wipe()
+    together(lambda node: node.kill(), nodes[1:])
+    same(nodes[0].redis("INCR", "half"), 2)
+    nodes[1].start().wait_ready()
+    same(nodes[1].redis("INCR", "half"), 3)
+    nodes[2].start().wait_ready()
     eventually(lambda: nodes[0].hears() == 3, "it is not declared dead")
     same(nodes[0].redis("CLUSTER", "FORGET", spare.name), "OK")
     for node in nodes:

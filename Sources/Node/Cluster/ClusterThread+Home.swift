@@ -68,6 +68,7 @@ extension ClusterThread {
             setBarrier(.merged) { $0.send(.receipt(mark), to: sender) }
         case .receipt(let mark): receipts[sender] = max(mark, receipts[sender] ?? mark)
         case .farewell: members.add(sender, at: 0)
+        case .resend(let mark): carryOut(replica?.resend(after: mark) ?? [])
         case .askEnd(let id): tellEnd(id, to: sender)
         case .end(let id, let mark): inquiries[id]?.mark = mark
         case .askSubscribers(let id, let table, let key):

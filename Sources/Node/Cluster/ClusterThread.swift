@@ -312,6 +312,7 @@ final class ClusterThread {
             if isConnected, let replica {
                 // A node that was cut off has missed the live messages about members.
                 readMembers()
+                for (origin, mark) in replica.gaps { send(.resend(after: mark), to: origin) }
                 for origin in others where !members.isAlive(origin, at: nowMs) {
                     carryOut(replica.readOn(origin))
                 }
