@@ -68,7 +68,9 @@ extension Shard {
 
     /// Hides all records of a table by logging a mark. False: there is no room for the mark.
     private mutating func clearByMark(_ table: TableNumber) -> Bool {
-        guard let name = unsafe store.tables.name(table) else { return false }
+        // A mark names no space: after a crash it would clear the shared table of that name.
+        guard store.tables[table].space == .shared, let name = unsafe store.tables.name(table)
+        else { return false }
         let shards = unsafe state.pointee.shardCount
         var tag = 0
         var mark: [UInt8] = []
