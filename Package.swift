@@ -40,6 +40,7 @@ let package = Package(
         .target(name: "CMachine"),
         .target(name: "CConsole", exclude: ["files"]),
         .target(name: "CGlibc"),
+        .target(name: "CPostgres"),
         .target(
             name: "CLua", exclude: ["README.md", "LICENSE"],
             // As it was published, warnings included. A debug build of it would run no script in time.
@@ -99,7 +100,7 @@ let package = Package(
             name: "Node",
             dependencies: [
                 "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "TLS", "HTTP2",
-                "Cluster", "Engine", "Compression", "CConsole", "CScripts",
+                "Cluster", "Engine", "Compression", "CConsole", "CPostgres", "CScripts",
             ],
             exclude: [
                 "README.md", "Accounts/README.md", "Cluster/README.md", "Durability/README.md",

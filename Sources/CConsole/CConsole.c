@@ -121,6 +121,9 @@ static const unsigned char websocket_md[] = {
 static const unsigned char clients_md[] = {
 #embed "../../docs/clients.md"
 };
+static const unsigned char postgresql_md[] = {
+#embed "../../docs/postgresql.md"
+};
 static const unsigned char service_md[] = {
 #embed "../../docs/service.md"
 };
@@ -220,6 +223,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/clients.md", MARKDOWN, clients_md),
     FILE("/assets/docs/cluster.md", MARKDOWN, cluster_md),
     FILE("/assets/docs/access.md", MARKDOWN, access_md),
+    FILE("/assets/docs/postgresql.md", MARKDOWN, postgresql_md),
     FILE("/assets/docs/service.md", MARKDOWN, service_md),
     FILE("/assets/docs/commands.md", MARKDOWN, commands_md),
     FILE("/assets/docs/differences-from-redis.md", MARKDOWN, differences_from_redis_md),

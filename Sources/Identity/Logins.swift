@@ -410,8 +410,8 @@ public struct Logins: ~Copyable {
                 newSecret == nil
                     ? .created(account.id, account.name) : .changed(account.id, account.name))
         } else if attempts[index].newSecret == nil,
-            users.account(named: account.name) ?? account.email.flatMap({ users.account(of: $0) })
-                != nil
+            users.account(named: account.name) != nil
+                || account.email.flatMap({ users.account(of: $0) }) != nil
         {
             attempts[index].stage = .waiting
         } else {

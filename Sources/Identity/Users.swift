@@ -40,7 +40,7 @@ public struct Account: Equatable, Sendable {
 
 /// The accounts of a node, by name and by e-mail address.
 public struct Users: ~Copyable {
-    /// A million accounts are about 200 MB; a node for more keeps them in PostgreSQL.
+    /// A million accounts are about 200 MB.
     public static let accountsMaxDefault = 1_000_000
 
     private let accountsMax: Int

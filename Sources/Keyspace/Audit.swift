@@ -31,6 +31,7 @@ extension Keyspace {
         invariant(inIndex.count == index.count, "the index is miscounted")
         let cleared = clearings.reduce(0) { $0 + $1.count }
         invariant(alive.count == count + cleared, "the live records are miscounted")
+        if let quota = settings.quota { audit(quota, alive) }
 
         let indexPages = index.audit()
         invariant(indexPages == pages.wholePagesInUse, "a page of the index was lost")

@@ -64,6 +64,7 @@ extension Keyspace {
             if let bytes = unsafe splice.inserted.baseAddress {
                 unsafe memcpy(place, bytes, inserted)
             }
+            settings.quota?.replace(live, owner: live.owner, valueBytes: count)
             live.write(0, UInt32(truncatingIfNeeded: count))
             live.renew(head.stamp, head.version, recency)
             age(inserted + Record.fixedBytes)

@@ -119,6 +119,8 @@ public struct Command {
     public var value: Value
     public var expiry: Expiry
     public var condition: Condition
+    /// It completes what an earlier write began. A refusal would lose data, so no quota stops it.
+    public var isSequel = false
     public var splice = ListSplice.none
 
     @inlinable
@@ -160,6 +162,8 @@ public struct Reply {
         case conditionFailed
         /// The memory limit is reached and nothing may or could be evicted (507, `-OOM`).
         case outOfMemory
+        /// The record's owner would have more than the quota allows (507, `-OOM`).
+        case overQuota
         /// The key or the value is longer than can be stored.
         case tooLarge
         /// The log can't take it, so it was not carried out. Said by the shard, not the keyspace.

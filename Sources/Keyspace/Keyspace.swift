@@ -43,6 +43,8 @@ public struct Keyspace: ~Copyable {
         /// What the shard may take of the machine, all included; 0 is no limit.
         public var memoryBytesMax = 0
         public var eviction = Eviction.none
+        /// The same for all shards of a node; nil: nothing is counted by owner.
+        public var quota: Quota?
         /// Tables with a smaller number are the node's own (accounts, rules). Their records are never
         /// evicted, and at the memory limit there is some room left for them.
         public var ownTables: TableNumber = 0
@@ -299,6 +301,7 @@ public struct Keyspace: ~Copyable {
         // Here and not in each command: one that is refused at once must not leave the changes of the
         // last call behind, or they would be logged a second time.
         forgetChanges()
+        if let quota = settings.quota, exceeds(quota, command, at: now) { return Reply(.overQuota) }
         switch command.kind {
         case .get:
             guard let record = get(command.key, at: now) else { return Reply(.missing) }

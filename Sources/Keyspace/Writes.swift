@@ -191,6 +191,7 @@ extension Keyspace {
             let oldBytes = old.blockBytes
             if bytes <= oldBytes, !old.isTombstone || pages.canTake(Keyspace.pagesPerInsertion) {
                 let wasTombstone = old.isTombstone
+                settings.quota?.replace(old, owner: head.owner, valueBytes: value.count)
                 if old.expiresAt != 0 { dropEnd(of: ref) }
                 unsafe old.write(head, recency: recency, key: key, value: value)
                 arena.shrink(ref, from: oldBytes, to: bytes)
@@ -295,8 +296,11 @@ extension Keyspace {
         let table = Int(head.table)
         if ref == 0 {
             index.insert(hash, new, &pages)
+            settings.quota?.add(records[new])
         } else {
             index.replace(hash, ref, with: new)
+            settings.quota?.replace(
+                records[ref], owner: head.owner, valueBytes: records[new].valueCount)
         }
         if ref == 0 || records[ref].isTombstone {
             enlist(new, in: table)
@@ -353,6 +357,7 @@ extension Keyspace {
 
     /// Takes a live record out of its listing, its table's count and the wheel.
     mutating func detach(_ ref: Ref) {
+        settings.quota?.remove(records[ref])
         if isClearing, let place = clearings.place(of: records[ref]) {
             clearings[place].listing.remove(ref, records, &pages)
             clearings[place].count -= 1

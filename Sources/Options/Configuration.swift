@@ -34,6 +34,11 @@ public struct Configuration: Sendable {
     public var trustedProxies: [String] = []
     /// nil: requests are not counted.
     public var rate: Rate?
+    /// What one user may own; nil: no limit.
+    public var quotaKeys: Int?
+    public var quotaBytes: Int?
+    /// nil: accounts, API keys and usage are kept in `dir`.
+    public var databaseURL: Secret?
     public var drainTimeoutMs = 0
     public var heartbeatMs = 0
     public var streamBufferBytes = 0

@@ -14,6 +14,8 @@ public enum Invocation: Sendable {
     case cert(CertRequest)
     /// `token --sub NAME`: prints a token.
     case token(TokenRequest)
+    /// `migrate`: makes or updates the tables in the database of this URL.
+    case migrate(Secret)
     /// `help` or `version`, also with dashes: print this on stdout and exit 0.
     case print(String)
 
@@ -52,15 +54,21 @@ public enum Invocation: Sendable {
             throw OptionsError(contradiction)
         }
         guard let subcommand = read.subcommand else { return .serve(configuration) }
+        if subcommand == .migrate {
+            guard read.file == nil, let url = configuration.databaseURL else {
+                throw OptionsError(
+                    "migrate: takes the database from the environment, as in "
+                        + "DATABASE_URL=postgres://HOST/DATABASE needletail migrate")
+            }
+            return .migrate(url)
+        }
         guard let file = read.file else {
             throw OptionsError(
                 "\(subcommand.rawValue): needs a FILE, as in "
                     + "needletail \(subcommand.rawValue) dump.rdb --dir ./data")
         }
-        return switch subcommand {
-        case .importDump: .importDump(file, configuration)
-        case .exportDump: .exportDump(file, configuration)
-        }
+        return subcommand == .importDump
+            ? .importDump(file, configuration) : .exportDump(file, configuration)
     }
 
     private static func set(
@@ -104,13 +112,14 @@ private struct Arguments {
     enum Subcommand: String {
         case importDump = "import"
         case exportDump = "export"
+        case migrate
     }
 
     private(set) var subcommand: Subcommand?
     private(set) var file: String?
 
     /// Promised by the contract, so that they are refused by name and not as a strange address.
-    private static let later = ["backup", "restore", "migrate"]
+    private static let later = ["backup", "restore"]
 
     init(_ arguments: [String]) throws(OptionsError) {
         var rest = arguments[...]
@@ -163,7 +172,7 @@ private struct Arguments {
             }
         }
         if let subcommand {
-            guard file == nil else {
+            guard file == nil || subcommand == .migrate else {
                 throw OptionsError(
                     "\(ValueText.quoted(word)): one word too many; \(subcommand.rawValue) takes "
                         + "one FILE")
@@ -171,7 +180,7 @@ private struct Arguments {
             file = word
             return
         }
-        let commands = ["check", "cert", "import", "export", "token", "help", "version"]
+        let commands = ["check", "cert", "import", "export", "migrate", "token", "help", "version"]
         if Address(word) == nil, let near = Spelling.nearest(to: word, in: commands) {
             throw OptionsError(
                 "\(ValueText.quoted(word)): neither an address nor a command; did you mean \(near)?"

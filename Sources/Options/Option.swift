@@ -209,6 +209,20 @@ public struct Meaning: Sendable {
         }
     }
 
+    /// A secret, because it may have a password in it. libpq reads the rest.
+    static func databaseURL(
+        _ set: @escaping @Sendable (inout Configuration, Secret) -> Void
+    ) -> Meaning {
+        let expects = "a URL such as postgres://USER:PASSWORD@HOST/DATABASE"
+        return Meaning(form: "URL", expects: expects, isSecret: true) { text, configuration in
+            guard text.hasPrefix("postgres://") || text.hasPrefix("postgresql://") else {
+                return false
+            }
+            set(&configuration, Secret(text))
+            return true
+        }
+    }
+
     /// For a row this version refuses: only its usage is known.
     static func later(_ form: String, isSecret: Bool = false) -> Meaning {
         Meaning(form: form, expects: "", isSecret: isSecret) { _, _ in false }

@@ -193,6 +193,14 @@ extension Option {
             "table-write", .access, .choice { $0.tableWrite = $1 }, default: .value("owner"),
             doc: "Who may write to tables that have no write rule of their own."),
         Option(
+            "quota-keys", .access, .whole(1...1_000_000_000) { $0.quotaKeys = $1 }, default: .none,
+            doc:
+                "The most records that one user may own, in all tables and in /v1 together; 507 or "
+                + "-OOM over it. The admin has no quota."),
+        Option(
+            "quota-bytes", .access, .size(1...(1 << 45)) { $0.quotaBytes = $1 }, default: .none,
+            doc: "The most bytes of keys and values that one user may own, likewise."),
+        Option(
             "scripts", .access, .choice { $0.scripts = $1 }, default: .value("admin"),
             doc:
                 "Who may run Lua scripts with EVAL. admin: the admin or, without an ADMIN_PASSWORD, "
@@ -294,6 +302,11 @@ extension Option {
             default: .automatic("the node runs alone, and nobody can join it"), way: .environment,
             doc: "What the members of a cluster have in common. It is proven and never sent."),
         Option(
+            "DATABASE_URL", .secret, .databaseURL { $0.databaseURL = $1 },
+            default: .automatic("accounts are kept in --dir"), way: .environment,
+            doc: "The PostgreSQL database that keeps accounts, API keys and usage: "
+                + "docs/postgresql.md."),
+        Option(
             "TLS_P12_PASSWORD", .secret, .secret(1...1024) { $0.tlsPKCS12Password = $1 },
             default: .automatic("no password"), way: .environment,
             doc: "Opens the file of --tls-p12."),
@@ -318,7 +331,6 @@ extension Option {
         upcoming("election-ms", "LO-HI", "The span of Raft election timeouts."),
         upcoming("replicas", "N|auto", "The copies of each record in a cluster."),
         upcoming("hf", "MS", "The time between gossip heartbeats."),
-        upcoming("DATABASE_URL", "URL", way: .environment, "Where PostgreSQL keeps the accounts."),
     ]
 
     private static func upcoming(

@@ -19,6 +19,7 @@ public enum OptionsText {
             Usage: needletail [LISTEN] [JOIN] [options]
                    needletail import FILE [options]    an RDB file of Redis into a new --dir
                    needletail export FILE [options]    an RDB file out of --dir
+                   needletail migrate                  makes or updates the tables at DATABASE_URL
                    \(CheckCommand.usage)
                    \(CertCommand.usage)
                    \(TokenCommand.usage)
@@ -51,6 +52,7 @@ public enum OptionsText {
             needletail [LISTEN] [JOIN] [options]
             needletail import FILE [options]
             needletail export FILE [options]
+            needletail migrate
             \(CheckCommand.usage)
             \(CertCommand.usage)
             \(TokenCommand.usage)
@@ -65,7 +67,7 @@ public enum OptionsText {
 
             A value that cannot be used is answered with one line on stderr that names the option, the value
             and the range, and exit code 64. So is an option that this version does not carry out: it is
-            refused, never ignored. So are the subcommands `backup`, `restore` and `migrate`; for
+            refused, never ignored. So are the subcommands `backup` and `restore`; for
             `check` see [durability.md](durability.md).
 
             """

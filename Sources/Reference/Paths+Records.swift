@@ -83,7 +83,8 @@ extension Reply {
     )
     static let notJSON = error(415, "The body is not sent as `application/json`.")
     static let tooLong = error(413, "The value is longer than `--max-value`.")
-    static let full = error(507, "The node is at `--max-memory`, or its disk is full.")
+    static let full = error(
+        507, "The node is at `--max-memory`, its disk is full, or the owner's quota is used up.")
     static let notAdmin = error(403, "Only the admin may do this.")
 }
 

@@ -266,7 +266,13 @@ extension Paths {
                         """)),
             Operation(
                 method: "GET", name: "getBytes", title: "Read bytes", text: "", access: .signedIn,
-                parameters: [.key, .unchanged],
+                parameters: [
+                    .key, .unchanged,
+                    Parameter(
+                        name: "local", place: .query,
+                        text: "`1` asks for the copy that this node has.",
+                        schema: #"{"enum":["1"]}"#),
+                ],
                 replies: [
                     bytes, Reply(status: 304, text: "It is still the same."), .badRequest, .noKey,
                     .noScope, .notFound, .tooOften,

@@ -22,6 +22,7 @@ enum Command {
                 return CertCommand.make(
                     request, p12Password: variable("TLS_P12_PASSWORD") ?? "")
             case .token(let request): return TokenPrinter.run(request)
+            case .migrate(let url): return Migrations.run(url)
             }
         } catch {
             let line = Array("\(error)\n".utf8)

@@ -85,6 +85,8 @@ import Testing
         for number in 0..<UInt64(1_000_000) {
             let user = RateSubject.user(Identifier(high: number, low: ~number))
             if !buckets.take(user, nowNs: 1_000_000_000).allowed { refused += 1 }
+            let address = RateSubject.address(IPAddress(v4: 0x0A00_0000 + UInt32(number)))
+            if !buckets.take(address, nowNs: 1_000_000_000).allowed { refused += 1 }
         }
         // Whoever comes for the first time is never refused because of others.
         #expect(refused == 0)

@@ -34,15 +34,20 @@ struct Happening: Equatable {
 final class Shard {
     var space: Keyspace
     var now: Int64 = 1_700_000_000_000
+    /// Without limits. Every audit compares its counters with the records.
+    private let quota = Quota(Quota.Amount(keys: .max, bytes: .max))
 
     init(
         _ change: (inout Keyspace.Settings) -> Void = { _ in }, seed: UInt64 = 7
     ) throws {
         var settings = Keyspace.Settings(seed: seed)
+        settings.quota = quota
         settings.addressBytes = 1 << 30
         change(&settings)
         space = try Keyspace.make(settings)
     }
+
+    deinit { quota.destroy() }
 
     func answer(_ reply: Reply) -> Answer {
         var answer = Answer(status: reply.status)

@@ -258,9 +258,14 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         }
     }
 
-    @Test(arguments: ["backup", "restore", "migrate"])
+    @Test(arguments: ["backup", "restore"])
     func `a subcommand that is still to come is refused by name`(_ word: String) {
         #expect(complaint([word, "x"]) == "needletail: \(word): not carried out by this version")
+    }
+
+    @Test func `migrate takes its database from the environment, and repeats no URL`() throws {
+        #expect(complaint(["migrate"])?.contains("DATABASE_URL=") == true)
+        #expect(complaint(["migrate", "postgres://u:hunter2@h/d"])?.contains("hunter2") == false)
     }
 
     @Test func `import and export take a file, and options before or behind it`() throws {
@@ -368,7 +373,7 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         let text = try #require(complaint([], ["JWT_SECRET": "hunter2"]))
         #expect(text.hasPrefix("needletail: JWT_SECRET: must be 32 to 1024 bytes long"))
         #expect(!text.contains("hunter2"))
-        let url = "postgres://u:hunter2@h/d"
+        let url = "mysql://u:hunter2@h/d"
         for (name, value) in [("DATABASE_URL", url), ("CLUSTER_SECRET", "hunter2")] {
             let text = try #require(complaint([], [name: value]))
             #expect(!text.contains("hunter2"))

@@ -42,6 +42,14 @@ import Wire
         case other
     }
 
+    /// Words with which a command tells something of a record, if it can.
+    static func sample(_ command: RESPCommand) -> [String]? {
+        switch verb(command) {
+        case .reads(let words, _), .lists(let words), .counts(let words), .changes(let words): words
+        case .writes, .other: nil
+        }
+    }
+
     private static func verb(_ command: RESPCommand) -> Verb {
         switch command {
         case .get, .strlen, .exists, .type, .touch, .ttl, .pttl, .expiretime, .pexpiretime, .watch:

@@ -7,9 +7,9 @@ import Testing
     /// The rate of `/v1` is for people, not for tests.
     static let options = ["--rate", "1000000/s,1000000"]
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: ServiceShape.all)
     func `a stranger signs up, makes a key, stores something and finds it again`(
-        _ shape: NodeShape
+        _ shape: ServiceShape
     ) throws {
         let home = try Server.temporaryDirectory()
         defer { Server.removeTree(home) }
@@ -70,8 +70,8 @@ import Testing
         #expect(listed.json?["api_keys"]?.elements?.first?["last_used_at"]?.int ?? 0 > 0)
     }
 
-    @Test(arguments: NodeShape.few)
-    func `bytes come back as they were sent, of every size`(_ shape: NodeShape) throws {
+    @Test(arguments: ServiceShape.all)
+    func `bytes come back as they were sent, of every size`(_ shape: ServiceShape) throws {
         let node = try ServiceNode.shared(shape)
         let ada = try node.program("bytes")
         for size in [0, 1, 2000, 16 * 1024 + 1, 70_000, 1 << 20] {
@@ -98,8 +98,8 @@ import Testing
         #expect(guarded.status == 412)
     }
 
-    @Test(arguments: NodeShape.few)
-    func `keys are listed in pages, expire and are deleted`(_ shape: NodeShape) throws {
+    @Test(arguments: ServiceShape.all)
+    func `keys are listed in pages, expire and are deleted`(_ shape: ServiceShape) throws {
         let node = try ServiceNode.shared(shape)
         let ada = try node.program("pages")
         #expect(expect(200, try ada.client.ask("GET", "/v1/kv", ada.credentials)).text == "[]")
@@ -135,8 +135,8 @@ import Testing
     }
 
     /// Every way to a record, for a neighbour and for a stranger, with the same key in each space.
-    @Test(arguments: NodeShape.few)
-    func `nobody finds anything in another's space`(_ shape: NodeShape) throws {
+    @Test(arguments: ServiceShape.all)
+    func `nobody finds anything in another's space`(_ shape: ServiceShape) throws {
         let node = try ServiceNode.shared(shape)
         let ada = try node.program("ada")
         let bob = try node.program("bob")
@@ -180,8 +180,8 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a key may do what its scopes and topics say`(_ shape: NodeShape) throws {
+    @Test(arguments: ServiceShape.all)
+    func `a key may do what its scopes and topics say`(_ shape: ServiceShape) throws {
         let node = try ServiceNode.shared(shape)
         let ada = try node.login("scopes")
         let all = try node.program("scopes")
@@ -210,9 +210,9 @@ import Testing
         #expect(expect(200, try all.get("diary")).text == "private")
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: ServiceShape.all)
     func `a deleted key opens nothing from then on, its streams neither`(
-        _ shape: NodeShape
+        _ shape: ServiceShape
     ) throws {
         let node = try ServiceNode.shared(shape)
         let ada = try node.login("deleted")
@@ -236,8 +236,8 @@ import Testing
         expect(403, try Caller(try node.server.connect(), other.key).get("/apikeys"))
     }
 
-    @Test(arguments: NodeShape.few)
-    func `what is wrong with a sign-up or a key is said by its name`(_ shape: NodeShape) throws {
+    @Test(arguments: ServiceShape.all)
+    func `what is wrong with a sign-up or a key is said by its name`(_ shape: ServiceShape) throws {
         let node = try ServiceNode.shared(shape)
         let ada = try node.login("said")
         let client = try node.server.connect()
@@ -270,9 +270,9 @@ import Testing
         expect(404, try ada.delete("/apikeys/nonsense"))
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: ServiceShape.all)
     func `names and addresses have one owner, however many want them at once`(
-        _ shape: NodeShape
+        _ shape: ServiceShape
     ) throws {
         let node = try ServiceNode.shared(shape)
         let name = node.name("race")
@@ -307,8 +307,8 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a refresh token works once, and twice ends the login`(_ shape: NodeShape) throws {
+    @Test(arguments: ServiceShape.all)
+    func `a refresh token works once, and twice ends the login`(_ shape: ServiceShape) throws {
         let node = try ServiceNode.shared(shape)
         let name = node.name("refresh")
         expect(200, try node.server.login(name, "a secret"))
@@ -357,6 +357,26 @@ import Testing
         expect(401, try Caller(try node.server.connect(), refresh).get("/apikeys"))
     }
 
+    @Test(arguments: ServiceShape.all)
+    func `lists, streams, refusals and a look at this node's copy count as requests`(
+        _ shape: ServiceShape
+    ) throws {
+        let node = try ServiceNode.shared(shape)
+        let ada = try node.program("counted")
+        expect(200, try ada.put("k", "v"))
+        #expect(expect(200, try ada.get("k?local=1")).text == "v")
+        expect(400, try ada.get("k?local=perhaps"))
+        expect(400, try ada.put("k?ttl=never", "v"))
+        expect(200, try ada.client.ask("GET", "/v1/kv", ada.credentials))
+        #expect(try Feed(try node.server.connect(), "/v1/subscribe/k", ada.credentials).isOpen)
+        #expect(
+            try becomes {
+                let total = try ada.client.ask("GET", "/usage/stats", ada.credentials).json?[
+                    "total"]
+                return ["writes", "reads", "failures"].map { total?[$0]?.int } == [1, 3, 2]
+            })
+    }
+
     @Test func `a hundred requests a minute are allowed, ten of them at once`() throws {
         let server = try Server.start()
         let token = try server.token("ada", "a secret")
@@ -376,8 +396,8 @@ import Testing
         for _ in 0..<30 { expect(404, try caller.get("/t/key/k")) }
     }
 
-    @Test(arguments: NodeShape.few)
-    func `everybody sees what they have used, also after a restart`(_ shape: NodeShape) throws {
+    @Test(arguments: ServiceShape.all)
+    func `everybody sees what they have used, also after a restart`(_ shape: ServiceShape) throws {
         let home = try Server.temporaryDirectory()
         defer { Server.removeTree(home) }
         var server = try shape.start(Self.options, directory: home + "/data")
@@ -413,8 +433,8 @@ import Testing
         expect(401, try server.connect().ask("GET", "/usage"))
     }
 
-    @Test(arguments: NodeShape.few)
-    func `over RESP an API key opens the same space, and no other`(_ shape: NodeShape) throws {
+    @Test(arguments: ServiceShape.all)
+    func `over RESP an API key opens the same space, and no other`(_ shape: ServiceShape) throws {
         let node = try ServiceNode.shared(shape)
         let ada = try node.program("resp-ada")
         let bob = try node.program("resp-bob")
@@ -436,8 +456,8 @@ import Testing
                 "-WRONGPASS"))
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a listener hears of one's own keys only`(_ shape: NodeShape) throws {
+    @Test(arguments: ServiceShape.all)
+    func `a listener hears of one's own keys only`(_ shape: ServiceShape) throws {
         let node = try ServiceNode.shared(shape)
         let ada = try node.program("hears-ada")
         let bob = try node.program("hears-bob")
@@ -475,12 +495,12 @@ struct Program: Sendable {
 /// A node without the rate of `/v1`, for users that each test makes for itself.
 final class ServiceNode: @unchecked Sendable {
     let server: Server
-    private static let nodes = Guarded<[NodeShape: ServiceNode]>([:])
+    private static let nodes = Guarded<[ServiceShape: ServiceNode]>([:])
     private let names = Guarded<(count: Int, tokens: [String: String])>((0, [:]))
 
-    private init(_ shape: NodeShape) throws { server = try shape.start(`The service`.options) }
+    private init(_ shape: ServiceShape) throws { server = try shape.start(`The service`.options) }
 
-    static func shared(_ shape: NodeShape) throws -> ServiceNode {
+    static func shared(_ shape: ServiceShape) throws -> ServiceNode {
         try nodes.withLock { nodes in
             if let node = nodes[shape], node.server.answers { return node }
             if nodes.isEmpty { atexit { ServiceNode.nodes.withLock { $0.removeAll() } } }

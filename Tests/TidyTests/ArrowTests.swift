@@ -18,7 +18,7 @@ private let arrows: [String: Set<String>] = [
     "Reference": [],
     "Node": [
         "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster", "Engine",
-        "Options", "Compression", "CConsole", "CScripts",
+        "Options", "Compression", "CConsole", "CPostgres", "CScripts",
         "Glibc", "Synchronization",
     ],
     "needletail": ["Node", "Options", "Glibc"],

@@ -48,7 +48,8 @@ private let doors: [String: [String]] = [
     "streams.publisher": ["Cluster", "Mail", "Store", "Tables"],
 
     "accounts.authenticator": [], "accounts.rates": ["HTTP", "Tables", "WebSocket"],
-    "accounts.desk": ["Cluster", "Durability"], "accounts.keyRing": ["Cluster"],
+    "accounts.desk": ["Cluster", "Database", "Durability"], "accounts.keyRing": ["Cluster"],
+    "accounts.database": ["Database"],
 
     // A request's head, and room to decode its target, for whoever serves a route.
     "http.head": ["Accounts", "Cluster"],

@@ -47,3 +47,12 @@ static inline bool nt_has_brace(const uint8_t *bytes, size_t count) {
 /// Brings the memory of whole pages to other addresses, without copying it. The old ones stay mapped and
 /// read as zero. False: the kernel refuses, and nothing has changed.
 bool nt_move_pages(void *start, void *target, size_t bytes);
+
+// Counters that the keyspaces of all shards share.
+static inline long keyspace_counter_load(const long *counter) {
+    return __atomic_load_n(counter, __ATOMIC_RELAXED);
+}
+
+static inline void keyspace_counter_add(long *counter, long more) {
+    __atomic_fetch_add(counter, more, __ATOMIC_RELAXED);
+}

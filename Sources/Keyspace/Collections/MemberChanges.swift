@@ -150,6 +150,7 @@ extension Keyspace {
         let new = unsafe head.blockBytes(key.bytes.count, bytes)
         guard makeRoom(new - old, in: head.table, sparing: ref) else { return 0 }
         if arena.extend(ref, from: old, to: new, limit: isLarge ? writeLimit : Int.max) {
+            settings.quota?.replace(record, owner: record.owner, valueBytes: bytes)
             record.write(0, UInt32(truncatingIfNeeded: bytes))
             return ref
         }

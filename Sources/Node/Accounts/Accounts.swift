@@ -5,6 +5,8 @@ import Identity
     var authenticator: TokenAuthenticator
     let keyRing: KeyRing
     let usage: UsageBook
+    /// With `DATABASE_URL`. It then gets accounts, API keys and usage in place of the node's own tables.
+    let database: DatabaseExchange?
     /// When the shard next sends what it has counted to the records.
     var usageDueMs: UInt64?
     let trustedProxies: TrustedProxies
@@ -23,6 +25,7 @@ import Identity
         authenticator = TokenAuthenticator(start.accounts)
         keyRing = start.accounts.shared.keys
         usage = start.usage
+        database = start.database
         trustedProxies = start.accounts.trustedProxies
         rates = start.rates
         if let keys = start.accounts.keys {

@@ -64,6 +64,10 @@ final class KeyRing: Sendable {
         }
     }
 
+    func key(_ id: Identifier) -> StoredKey? { state.withLock { $0.keys[id]?.key } }
+
+    var identifiers: Set<Identifier> { Set(state.withLock { Array($0.keys.keys) }) }
+
     /// A user's keys, the oldest first.
     func keys(of user: Identifier) -> [StoredKey] {
         state.withLock { state in

@@ -7,7 +7,7 @@ struct LoginReply {
     let body: [UInt8]
 
     /// `signup`: a refusal must not reveal which names exist.
-    init(_ answer: LoginAnswer, signup: Signup = .open) {
+    init(_ answer: LoginAnswer, signup: Signup = .open, isDatabaseAway: Bool = false) {
         var wait = 0
         let text: String
         switch answer {
@@ -85,7 +85,10 @@ struct LoginReply {
         case .busy:
             status = .serviceUnavailable
             wait = LoginAnswer.busyRetryAfterS
-            text = Self.error("Too many logins are pending: try again in a few seconds")
+            text = Self.error(
+                isDatabaseAway
+                    ? DatabaseExchange.away
+                    : "Too many logins are pending: try again in a few seconds")
         case .throttled(let seconds):
             status = .tooManyRequests
             wait = seconds

@@ -14,6 +14,7 @@ struct KeyChange {
 /// `/apikeys`: keys for programs. A key is an internal record, and works only once it is on disk.
 extension Shard {
     private static var bodyBytesMax: Int { 64 * 1024 }
+    static var noSuchKey: ErrorText { "You have no API key with this id" }
 
     /// `GET /apikeys` and `POST /apikeys`
     mutating func routeKeys(
@@ -52,7 +53,12 @@ extension Shard {
             key: secret, scopes: asked.scopes, read: asked.read, write: asked.write,
             expiresAtMs: asked.expiresInDays.map { nowMs + $0 * 86_400_000 } ?? 0,
             createdAtMs: nowMs)
-        store(KeyChange(key: key, secret: secret), line, shape)
+        guard let database = accounts.database else {
+            return store(KeyChange(key: key, secret: secret), line, shape)
+        }
+        if !ask(database, .addKey(key, secret: secret), for: key.user, line, shape) {
+            accounts.keyRing.release(key.user)
+        }
     }
 
     /// `DELETE /apikeys/{id}`: the key opens nothing from now on, open streams included.
@@ -62,9 +68,15 @@ extension Shard {
         if isLoading { return replyLoading(line, shape) }
         guard let principal = person(line, request, shape) else { return }
         let start = "/apikeys/".utf8.count
-        guard let id = Identifier(request.path.extracting(start..<request.path.byteCount)),
-            let key = accounts.keyRing.remove(id, of: principal.user)
-        else { return replyError(line, shape, .notFound, "You have no API key with this id") }
+        guard let id = Identifier(request.path.extracting(start..<request.path.byteCount))
+        else { return replyError(line, shape, .notFound, Self.noSuchKey) }
+        if let database = accounts.database {
+            ask(database, .deleteKey(id), for: principal.user, line, shape)
+            return
+        }
+        guard let key = accounts.keyRing.remove(id, of: principal.user) else {
+            return replyError(line, shape, .notFound, Self.noSuchKey)
+        }
         accounts.authenticator.end(key: id)
         unsafe state.pointee.wakeAll()
         store(KeyChange(key: key, secret: nil), line, shape)
@@ -87,6 +99,7 @@ extension Shard {
     mutating func saveKeyUses() {
         // In a cluster this write could overtake a deletion on another node, and bring the key back.
         if isInCluster { return }
+        guard accounts.database == nil else { return }
         for key in accounts.keyRing.takeUnsaved(most: 64) {
             var id: [UInt8] = []
             key.id.append(to: &id)

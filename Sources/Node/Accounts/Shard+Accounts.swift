@@ -258,6 +258,7 @@ extension Shard {
     mutating func storeAccounts() {
         guard let desk = unsafe accounts.desk else { return }
         while let record = unsafe desk.pointee.nextToStore() {
+            if storeInDatabase(record) { continue }
             if isInCluster, record.table == ReservedTable.accounts {
                 storeShared(record)
             } else {
@@ -352,7 +353,8 @@ extension Shard {
 
     mutating func deliver(_ answer: LoginAnswer, to asker: LoginAsker) {
         figures.tally.count(answer)
-        let reply = LoginReply(answer, signup: settings.signup)
+        let reply = LoginReply(
+            answer, signup: settings.signup, isDatabaseAway: accounts.database?.isAway == true)
         if isInCluster { return sendShared(reply, for: answer, to: asker) }
         sendAnswer(reply.status, reply.extras, reply.body, to: asker.shard, ticket: asker.ticket)
     }

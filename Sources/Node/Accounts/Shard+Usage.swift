@@ -26,6 +26,14 @@ extension Shard {
         countUse(counts, of: work.asker.principal.rawValue)
     }
 
+    /// Counts a request of `/v1` that goes to no key's shard: a list, a stream, or one that is refused.
+    mutating func countUse(by asker: Asker, isServed: Bool) {
+        guard asker.isSignedIn else { return }
+        countUse(
+            isServed ? UsageCounts(reads: 1) : UsageCounts(failures: 1),
+            of: asker.principal.rawValue)
+    }
+
     mutating func countUse(_ counts: UsageCounts, of owner: UInt32) {
         let isFull = accounts.usage.count(counts, of: owner, on: number)
         if isFull {
@@ -46,6 +54,8 @@ extension Shard {
 
     /// Returns whether there may be more.
     private mutating func saveUsage(most: Int) -> Bool {
+        // The database's thread takes the counts by itself.
+        guard accounts.database == nil else { return false }
         let taken = accounts.usage.take(from: number, most: most)
         for (owner, counts) in taken {
             var id: [UInt8] = []
@@ -131,6 +141,11 @@ extension Shard {
         let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var asker = unsafe TableWork(kind: .get, table: 0, hash: 0, key: nothing)
         guard let user = tenant(line, request, shape, &asker) else { return }
+        if let database = accounts.database {
+            let owner = asker.asker.principal.rawValue
+            ask(database, .showUsage(Self.view(form), owner: owner), for: user, line, shape)
+            return
+        }
         var id: [UInt8] = []
         user.append(to: &id)
         unsafe id.withUnsafeBytes { id in
@@ -148,23 +163,27 @@ extension Shard {
     /// At the record's shard: what it has, and what no record has yet.
     mutating func showUsage(_ work: TableWork, _ key: Key) -> Outcome {
         var history = usage(key)
+        var extras = AnswerExtras(noStore: true)
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         if let id = unsafe Identifier(work.key.bytes),
             let owner = unsafe store.owners.number(adding: id, name: nameless)
         {
+            extras.quotaOwner = owner
             let unsaved = accounts.usage.unsaved(of: owner)
             if unsaved.requests > 0 { history.add(unsaved, atMs: UInt64(turn.wallMs)) }
         }
-        let view: UsageHistory.View =
-            switch work.form {
-            case .usageByDay: .days
-            case .usageTotals: .totals
-            case .usageByHour, .record, .value: .hours
-            }
-        let text = history.shown(view, atMs: UInt64(turn.wallMs))
+        let text = history.shown(Self.view(work.form), atMs: UInt64(turn.wallMs))
         var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
         unsafe text.withUnsafeBytes { unsafe writer.write($0) }
         return unsafe Outcome(
-            status: .ok, body: .made(UnsafeRawBufferPointer(writer.written)))
+            status: .ok, body: .made(UnsafeRawBufferPointer(writer.written)), extras: extras)
+    }
+
+    private static func view(_ form: TableWork.Form) -> UsageHistory.View {
+        switch form {
+        case .usageByDay: .days
+        case .usageTotals: .totals
+        case .usageByHour, .record, .value: .hours
+        }
     }
 }

@@ -34,6 +34,8 @@ final class UsageBook: Sendable {
         return sum
     }
 
+    func userCount(on shard: Int) -> Int { pages[shard].withLock { $0.count } }
+
     /// Some of a shard's counts, which are then to be sent to their records.
     func take(from shard: Int, most: Int) -> [(owner: UInt32, counts: UsageCounts)] {
         pages[shard].withLock { page in

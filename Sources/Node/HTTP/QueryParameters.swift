@@ -16,7 +16,8 @@ struct QueryParameters: OptionSet {
     static let accessToken = QueryParameters(rawValue: 1 << 8)
     static let detail = QueryParameters(rawValue: 1 << 9)
     static let period = QueryParameters(rawValue: 1 << 10)
-    private static let count = 11
+    static let local = QueryParameters(rawValue: 1 << 11)
+    private static let count = 12
 
     /// Accepts everything. Links to pages may carry parameters that another site added.
     static let any = QueryParameters(rawValue: .max)
@@ -33,7 +34,8 @@ struct QueryParameters: OptionSet {
         case 7: "lastEventId"
         case 8: "access_token"
         case 9: "detail"
-        default: "period"
+        case 10: "period"
+        default: "local"
         }
     }
 

@@ -197,7 +197,8 @@ enum Route: UInt8, CaseIterable, Sendable {
         case .ownRecord:
             Row(
                 path: "/v1/kv/{key}",
-                get: Operation(summary: "Read bytes from one's own space", access: .person),
+                get: Operation(
+                    summary: "Read bytes from one's own space", takes: .local, access: .person),
                 put: Operation(
                     summary: "Store bytes in one's own space", takes: .ttl, body: .bytes,
                     access: .person),

@@ -230,5 +230,8 @@ extension Shard {
             "Access-Control-Expose-Headers",
             "ETag, Link, RateLimit-Limit, RateLimit-Remaining, RateLimit-Reset, Retry-After, X-Needletail-Token",
             into: &writer)
+        guard settings.quota != nil else { return }
+        writer.write(
+            ", Quota-Keys-Limit, Quota-Keys-Remaining, Quota-Bytes-Limit, Quota-Bytes-Remaining")
     }
 }

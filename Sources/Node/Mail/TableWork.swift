@@ -72,6 +72,8 @@ struct AnswerExtras {
     /// The body is what a user has stored, and no JSON of ours: it has this type, and browsers get it
     /// without any rights.
     var valueType: UInt16? = nil
+    /// The number of the owner whose quota the reply shows; 0: it shows none.
+    var quotaOwner: UInt32 = 0
 }
 
 /// The messages between shards. Each begins with its kind; the rest is plain data, written in

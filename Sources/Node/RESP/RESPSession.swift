@@ -71,6 +71,7 @@ enum PartStep: UInt8 {
     var user: [UInt8] = []
     /// The lower half of the identifier of the API key that logged in; 0: it was a user's secret.
     var apiKey: UInt64 = 0
+    var apiKeyEndsAtMs = Int64.max
     /// The user name of a login that is in progress.
     var userAsked: [UInt8] = []
     /// The other options of a HELLO with AUTH. They are applied once the login succeeds.

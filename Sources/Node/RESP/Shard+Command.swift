@@ -14,6 +14,11 @@ extension Shard {
             return unsafe commandWithoutReply(line, session, words)
         }
         unsafe session.pointee.lastMs = turn.nowMs
+        if unsafe turn.wallMs >= session.pointee.apiKeyEndsAtMs {
+            unsafe state.pointee.out.error("NOAUTH the API key has expired")
+            line.flags.insert(.closeAfterReply)
+            return true
+        }
         guard let facts = unsafe state.pointee.lookup.find(words[0]) else {
             if unsafe words[0].isOption("post") || words[0].isOption("host:") {
                 // Browsers let a web page send a form to this port, with Redis commands in the
@@ -157,10 +162,36 @@ extension Shard {
             unsafe session.pointee.lastSubcommand = row.name
         default: break
         }
+        if let refusal = unsafe userRefusal(facts, words, session.pointee.context) {
+            unsafe state.pointee.out.error(refusal)
+            return false
+        }
         if flags.contains(.scripting), settings.everybodyRunsScripts { return true }
         guard flags.contains(.adminOnly), unsafe !mayAdminister(session) else { return true }
         unsafe state.pointee.out.error(Self.adminNeeded)
         return false
+    }
+
+    /// Why a user's quota or private space rules out a command, sent by a client or by a script.
+    mutating func userRefusal(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
+    ) -> StaticString? {
+        switch facts.command {
+        case .mset, .msetnx:
+            guard settings.quota != nil else { return nil }
+            // The keys may lie on other shards, so each counts as new.
+            let bytes = (1..<words.count).reduce(0) { unsafe $0 + words[$1].count }
+            return fitsQuota(keys: words.count / 2, bytes: bytes, context.asker)
+                ? nil : Self.overQuota
+        case .publish, .spublish, .subscribe, .psubscribe, .ssubscribe, .pubsub:
+            guard store.tables[context.table].space != .shared else { return nil }
+            return "NOPERM all users share the channels, so an API key has none: use /v1/subscribe"
+        case .client
+        where unsafe words.count > 2 && words[1].isOption("tracking") && words[2].isOption("on"):
+            guard store.tables[context.table].space != .shared else { return nil }
+            return "ERR the space of an API key sends no invalidations: use /v1/subscribe"
+        default: return nil
+        }
     }
 
     private static var adminNeeded: StaticString {

@@ -206,6 +206,9 @@ extension Shard {
     // MARK: Writing
 
     static var noPermission: StaticString { "NOPERM No permissions to access a key" }
+    static var overQuota: StaticString {
+        "OOM this write would exceed the owner's quota of keys or bytes"
+    }
     static var wrongType: StaticString {
         "WRONGTYPE Operation against a key holding the wrong kind of value"
     }
@@ -241,6 +244,7 @@ extension Shard {
         case .tooLarge where isInCluster:
             out.error(
                 "ERR a key is 1 to 1024 bytes, and a value in a cluster at most 14 MiB (a list: 7)")
+        case .overQuota: out.error(Self.overQuota)
         case .tooLarge: out.error("ERR a key is 1 to 1024 bytes")
         case .unwritable:
             out.error(

@@ -207,7 +207,10 @@ extension Shard {
         else { return false }
         let addition = unsafe ListSplice(
             place: toFront ? 0 : left, removed: 0, inserted: element, countChange: 1)
-        return unsafe splice(key, context, addition, toFront ? .lpush : .rpush, into: &out)
+        var command = unsafe command(.splice, key, context)
+        command.splice = addition
+        command.isSequel = true
+        return write(command, context, toFront ? .lpush : .rpush, into: &out)
     }
 
     // MARK: Reading

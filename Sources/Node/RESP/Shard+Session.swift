@@ -49,6 +49,7 @@ extension Shard {
         unsafe session.pointee.name = []
         unsafe session.pointee.user = []
         unsafe session.pointee.apiKey = 0
+        unsafe session.pointee.apiKeyEndsAtMs = .max
         unsafe session.pointee.replies = .on
         unsafe session.pointee.context.version = 2
         unsafe session.pointee.context.asker =
@@ -100,6 +101,7 @@ extension Shard {
         unsafe session.pointee.user = unsafe Array(store.owners.name(of: principal.owner))
         unsafe session.pointee.context.asker = caller.asker
         unsafe session.pointee.apiKey = principal.credential.low
+        unsafe session.pointee.apiKeyEndsAtMs = credential(of: caller).endsAtMs
         unsafe session.pointee.context.table = table
         unsafe session.pointee.context.database = 0
         unsafe setLimits(&session.pointee, allowsInline: session.pointee.limits.allowsInline)
@@ -185,6 +187,7 @@ extension Shard {
             }
             unsafe session.pointee.user = unsafe session.pointee.userAsked
             unsafe session.pointee.apiKey = 0
+            unsafe session.pointee.apiKeyEndsAtMs = .max
             // A user's secret opens the shared space, whoever was logged in before.
             let before = unsafe session.pointee.context.table
             if store.tables[before].space != .shared, let table = databaseTable(0) {

@@ -21,8 +21,13 @@ extension Shard {
         walk.isSliced && (walk.isChanging || valueBytes > Self.wholeBytesMax)
     }
 
-    /// Whether the log has room for all parts. Without it, a part of the value would be written.
-    private mutating func canBegin(_ bytes: Int, into out: inout RESPWriter) -> Bool {
+    /// Whether the log and the quota have room for all parts. Without it, a part of the value would be written.
+    private mutating func canBegin(_ bytes: Int, _ asker: Asker, into out: inout RESPWriter) -> Bool
+    {
+        guard fitsQuota(keys: 0, bytes: bytes, asker) else {
+            writeFailure(.overQuota, into: &out)
+            return false
+        }
         // The log takes no more than this in one piece, and it grows while it is written.
         let asked = min(bytes + bytes / 4, 32 << 20)
         if hasLogRoom(changes: 2, valueBytes: asked) { return true }
@@ -40,7 +45,7 @@ extension Shard {
     ) -> Storing {
         let all = 0..<members.count
         guard walk.isChanging else {
-            guard canBegin(members.bytes, into: &out) else { return .refused }
+            guard canBegin(members.bytes, context.asker, into: &out) else { return .refused }
             walk.isChanging = true
             walk.steps = max(1, min(walk.steps, MemberBuffer.flatCountMax))
             var first = MemberBuffer()
@@ -74,7 +79,7 @@ extension Shard {
             }
         }
         let count = unsafe edit(
-            key, context, members.kind, edits, isLast ? event : nil, into: &out)
+            key, context, members.kind, edits, isLast ? event : nil, isSequel: true, into: &out)
         return count == nil ? .refused : isLast ? .done : .more
     }
 
@@ -85,7 +90,7 @@ extension Shard {
         _ walk: inout MembersWalk, _ list: ListForm, as key: UnsafeRawBufferPointer,
         _ context: RESPContext, _ expiry: Expiry, _ event: KeyEvent, into out: inout RESPWriter
     ) -> Storing {
-        if !walk.isChanging, !canBegin(list.used, into: &out) { return .refused }
+        if !walk.isChanging, !canBegin(list.used, context.asker, into: &out) { return .refused }
         let from = walk.cursor
         var isLast = false
         while !isLast, walk.cursor.place - from.place < Self.partBytes {
@@ -104,6 +109,7 @@ extension Shard {
                 place: places.lowerBound, removed: 0, inserted: bytes, countChange: count)
             var command = unsafe command(.splice, key, context)
             command.splice = change
+            command.isSequel = true
             isWritten = write(command, context, isLast ? event : nil, into: &out)
         } else {
             walk.isChanging = true

@@ -274,6 +274,7 @@ import Wire
         case .closed: closed(transport.line(completion.index))
         case .woken:
             readLogins()
+            readDatabaseAnswers()
             readDiskWork()
             answerSnapshotWaiters()
             answerSaves()

@@ -1,4 +1,5 @@
 import HTTP2
+import Keyspace
 import Machine
 import Wire
 
@@ -43,6 +44,7 @@ import Wire
     var hasAdmin = false
     var memoryBytesMax = 0
     var evicts = false
+    var quota: Quota?
 
     /// After a connection has used its whole share of a turn, its share of the next turn is divided
     /// by this.

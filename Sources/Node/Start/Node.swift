@@ -32,6 +32,13 @@ public enum Node {
         let signals = Signals.block()
         let shardCount = configuration.shards ?? CPU.available()
         let descriptors = Descriptors.raise(shards: shardCount)
+        var postgres: Postgres?
+        do throws(Postgres.Failure) {
+            if let url = configuration.databaseURL { postgres = try DatabaseThread.connect(url) }
+        } catch {
+            complain("\(error)")
+            return 1
+        }
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
         let address = try SocketAddress.resolve(
             host: configuration.listen.host, port: configuration.listen.port)
@@ -72,6 +79,7 @@ public enum Node {
         settings.everybodyRunsScripts = configuration.scripts == .everyone
         settings.memoryBytesMax = keyspace.memoryBytesMax * shardCount
         settings.evicts = keyspace.eviction == .lru
+        settings.quota = keyspace.quota
         let clientBytes = clientBytes(configuration, records: settings.memoryBytesMax)
         settings.blockPoolBytes = min(
             ShardSettings.blockPoolBytesMax, clientBytes / ShardSettings.poolsPart / shardCount)
@@ -117,6 +125,13 @@ public enum Node {
         let rates = ServedRates(configuration.rate)
         let disk = FileDisk(directory: directory.fd)
         let wakers = (0..<shardCount).map { unsafe state.pointee.wakers[$0] }
+        var database: DatabaseThread?
+        if let postgres {
+            let mirror = AccountMirror(
+                postgres: postgres, credentials: accounts.shared, owners: owners,
+                shardWakers: wakers, log: log)
+            database = try DatabaseThread(mirror, usage: usage)
+        }
         let durability = try Durability.make(
             disk, in: directory.path, configuration, wakers: wakers)
         let exchange = try ClusterExchange(
@@ -132,7 +147,7 @@ public enum Node {
                 respListenerFD: number == 0 ? respListener?.fd ?? -1 : -1, log: log,
                 keyspace: keyspace, registry: registry, owners: owners,
                 contentTypes: contentTypes, usage: usage, accounts: accounts, rates: rates,
-                certificates: certificates,
+                certificates: certificates, database: database?.exchange,
                 durability: durability, exchange: exchange, eventOrigin: origin)
             // The thread is not joined: `report` says when it has ended.
             _ = try Thread.start(name: "shard-\(number)") { start.run(report) }
@@ -150,6 +165,7 @@ public enum Node {
             try DumpImport(disk: disk, directory: directory.path, file: dump, log: log)
                 .runAtFirstStart()
             let loaded = try loading.load()
+            unsafe try database?.load(into: &loaded.shards[0].pointee.accounts)
             let keyEvents =
                 configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.keyEvents
             unsafe state.pointee.keyEvents.store(keyEvents?.rawValue ?? 0, ordering: .relaxed)
@@ -159,6 +175,7 @@ public enum Node {
             complain("\(error)")
             return 1
         }
+        try database?.start()
         unsafe state.pointee.wakeAll()
         door.open(exchange, cluster, signingKey: accounts.jwtKey)
         sayWhoGetsIn(settings, bound: bound, directory: directory.path, log)
@@ -168,6 +185,7 @@ public enum Node {
         log.info("draining", ("signal", signal == SIGINT ? "SIGINT" : "SIGTERM"), ("addr", bound))
         unsafe drain(state, report, signals, timeoutMs: UInt64(configuration.drainTimeoutMs), log)
         exchange.stop(withinMs: ClusterDoor.stopMs)
+        database?.stop()
         durability.snapshotter?.close()
         log.info("stopped", ("addr", bound))
         return 0
@@ -331,6 +349,11 @@ public enum Node {
         var settings = Keyspace.Settings(seed: seed)
         settings.eviction = configuration.eviction == .lru ? .lru : .none
         settings.ownTables = ReservedTable.count
+        if configuration.quotaKeys != nil || configuration.quotaBytes != nil {
+            settings.quota = Quota(
+                Quota.Amount(
+                    keys: configuration.quotaKeys ?? .max, bytes: configuration.quotaBytes ?? .max))
+        }
         let memory = configuration.memoryBytesMax ?? Memory.available().map { $0 / 4 * 3 }
         guard let memory else { return settings }
         settings.memoryBytesMax = memory / shardCount

@@ -24,6 +24,7 @@ import Synchronization
     /// Of `/v1` where there is no `--rate`; with it, of all requests.
     let rates: ServedRates
     let certificates: Certificates?
+    let database: DatabaseExchange?
     let durability: Durability
     let exchange: ClusterExchange
     /// Identifies the node and this run of it in event ids.

@@ -216,6 +216,7 @@ extension Shard {
                     unsafe topic.isKey ? access.admits($0) : access.admits(prefix: $0)
                 }
                 guard isAdmitted else {
+                    if isOwn { countUse(by: listener.credential.asker, isServed: false) }
                     throw listener.credential.asker.isSignedIn
                         ? Refusal(
                             status: .forbidden,
@@ -234,6 +235,7 @@ extension Shard {
             }
             wanted.append(Wanted(table: table, isKey: topic.isKey, bytes: topic.bytes))
         }
+        if isOwn { countUse(by: listener.credential.asker, isServed: true) }
         return (wanted, listener)
     }
 

@@ -51,6 +51,7 @@ extension Shard {
         unsafe work.ifMatch = unsafe request.field(.ifMatch)
         unsafe work.ifNoneMatch = unsafe request.field(.ifNoneMatch)
         if let refusal = prepareValue(&work, request) {
+            countUse(by: work.asker, isServed: false)
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
         guard let table = ownTable(of: user) else {
@@ -80,6 +81,14 @@ extension Shard {
             }
             guard work.needsSync || wanted.equals("eventual") else {
                 return (.badRequest, "X-Consistency is eventual or strong")
+            }
+        }
+        if work.kind == .get {
+            // The only parameter is `local`. Every node holds all records and answers from its own copy.
+            let all = unsafe request.bytes.bytes
+            var items = request.queryItems
+            while let item = items.next(in: all) {
+                if !all.slice(item.value).equals("1") { return (.badRequest, "local is 1") }
             }
         }
         guard work.kind == .put else { return nil }

@@ -26,15 +26,19 @@ extension Shard {
             request.queryItems, request.bytes, scratch: http.scratch,
             scratchBytes: HTTPState.scratchBytes)
         {
-        case .malformed(let sentence): replyError(line, shape, .badRequest, ErrorText(sentence))
+        case .malformed(let sentence):
+            if isOwn { countUse(by: asker, isServed: false) }
+            replyError(line, shape, .badRequest, ErrorText(sentence))
         case .query(let query):
             if let table, unsafe !reading(table, asker).admits(prefix: query.prefix) {
+                if isOwn { countUse(by: asker, isServed: false) }
                 return asker.isSignedIn
                     ? replyError(
                         line, shape, .forbidden,
                         ErrorText(Self.mayNotRead(rules(of: table), asker)))
                     : replyError(line, shape, .unauthorized, tokenRefusal(request))
             }
+            if isOwn { countUse(by: asker, isServed: true) }
             unsafe beginListing(
                 line, shape, table, path: request.rawPath, withRecords: withRecords,
                 credential, query, exists: isOwn)

@@ -132,6 +132,9 @@ extension Shard {
         var outcome = outcome(of: work)
         outcome.table = work.table
         if work.needsSync { outcome.needsSync = true }
+        if settings.quota != nil, work.kind != .get {
+            outcome.extras.quotaOwner = work.asker.principal.rawValue
+        }
         if work.form == .value {
             showValue(&outcome, of: work)
             countUse(work, outcome)
@@ -357,6 +360,10 @@ extension Shard {
                 .insufficientStorage,
                 "The node is at its memory limit: delete records, or start it with a higher --max-memory"
             )
+        case .overQuota:
+            return .error(
+                .insufficientStorage,
+                "This write would exceed the owner's quota of keys or bytes: delete records")
         case .tooLarge:
             return .error(
                 .contentTooLarge, "The key or the value is too long: --max-value has the limit")
@@ -473,6 +480,7 @@ extension Shard {
                 "Retry-After", decimal: UInt64(extras.retryAfterS), into: &writer)
         }
         if shape.contains(.withToken) { writeToken(into: &writer) }
+        if extras.quotaOwner != 0 { writeQuota(of: extras.quotaOwner, into: &writer) }
         if extras.noStore { HTTPReplyHead.field("Cache-Control", "no-store", into: &writer) }
         HTTPReplyHead.finish(into: &writer)
         return writer

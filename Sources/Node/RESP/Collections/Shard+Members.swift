@@ -57,10 +57,12 @@ extension Shard {
     /// Else how many members there are now.
     mutating func edit(
         _ key: UnsafeRawBufferPointer, _ context: RESPContext, _ kind: ValueKind,
-        _ edits: borrowing MemberEdits, _ event: KeyEvent?, into out: inout RESPWriter
+        _ edits: borrowing MemberEdits, _ event: KeyEvent?, isSequel: Bool = false,
+        into out: inout RESPWriter
     ) -> Int? {
         var command = unsafe command(.splice, key, context, value: Value(kind, noBytes))
         unsafe command.splice.inserted = edits.bytes
+        command.isSequel = isSequel
         let reply = change(command)
         switch reply.status {
         case .created, .updated, .deleted:

@@ -340,6 +340,9 @@ extension Shard {
         if flags.contains(.adminOnly), !run.mayAdminister {
             return .refused("ACL failure in script: only the admin may run this command")
         }
+        if let refusal = userRefusal(facts, words, run.context) {
+            return .answer(Array("-\(refusal)\r\n".utf8))
+        }
         if flags.contains(.write) || facts.command == .publish, !run.mayWrite {
             return .refused("Write commands are not allowed from read-only scripts.")
         }

@@ -1,0 +1,139 @@
+import CKeyspace
+
+/// How many keys and bytes one user may own, and how many each has.
+///
+/// A user's records lie on all shards, so their keyspaces share the counters and add to them atomically.
+/// A check and its write are two steps: each other shard may pass one write in between. The counters are
+/// not stored. They follow from the records, also from those that are loaded or come from another node.
+@safe public struct Quota: @unchecked Sendable {
+    public struct Amount: Equatable, Sendable {
+        public var keys: Int
+        /// Of keys and values. A collection counts with the room that it keeps for growth.
+        public var bytes: Int
+
+        public init(keys: Int, bytes: Int) {
+            self.keys = keys
+            self.bytes = bytes
+        }
+    }
+
+    /// The limits, then the amount of each owner. A keyspace that is copied copies only this pointer.
+    private let counters: UnsafeMutablePointer<Int>
+    private static let addressBytes = 16 * (Principal.principalsMax + Int(Principal.firstNamed))
+
+    /// `Int.max` is no limit. The kernel provides the memory as owners come, 16 bytes for each.
+    public init(_ limit: Amount) {
+        let memory = unsafe Region.reserve(Self.addressBytes)
+        let isOpen = unsafe memory.map { unsafe Region.open($0, Self.addressBytes) } ?? false
+        invariant(isOpen, "no address space for the counters of quotas")
+        unsafe counters = memory!.bindMemory(to: Int.self, capacity: Self.addressBytes / 8)
+        unsafe counters[0] = limit.keys
+        unsafe counters[1] = limit.bytes
+    }
+
+    /// Frees the counters, once no keyspace uses them.
+    public func destroy() {
+        _ = unsafe Region(owning: UnsafeMutableRawPointer(counters), bytes: Self.addressBytes)
+    }
+
+    public var limit: Amount { unsafe Amount(keys: counters[0], bytes: counters[1]) }
+
+    /// nil: the admin, and records without an owner, have no quota.
+    public func used(by owner: Principal) -> Amount? {
+        guard let place = unsafe place(of: owner) else { return nil }
+        return unsafe Amount(
+            keys: keyspace_counter_load(place), bytes: keyspace_counter_load(place + 1))
+    }
+
+    /// Whether an owner may have so much more. An owner who is over a limit may still shrink.
+    public func allows(_ more: Amount, for owner: Principal) -> Bool {
+        guard let used = used(by: owner) else { return true }
+        return (more.keys <= 0 || used.keys + more.keys <= limit.keys)
+            && (more.bytes <= 0 || used.bytes + more.bytes <= limit.bytes)
+    }
+
+    @inline(never)
+    func add(_ record: Record) {
+        count(Amount(keys: 1, bytes: record.keyCount + record.valueCount), for: record.owner)
+    }
+
+    @inline(never)
+    func remove(_ record: Record) {
+        count(Amount(keys: -1, bytes: -record.keyCount - record.valueCount), for: record.owner)
+    }
+
+    /// A record, or a tombstone, gets another value. That is one step, so that no other shard finds room
+    /// in between.
+    @inline(never)
+    func replace(_ old: Record, owner: Principal, valueBytes: Int) {
+        if !old.isTombstone, old.owner == owner {
+            return count(Amount(keys: 0, bytes: valueBytes - old.valueCount), for: owner)
+        }
+        if !old.isTombstone { remove(old) }
+        count(Amount(keys: 1, bytes: old.keyCount + valueBytes), for: owner)
+    }
+
+    private func count(_ more: Amount, for owner: Principal) {
+        guard let place = unsafe place(of: owner) else { return }
+        if more.keys != 0 { unsafe keyspace_counter_add(place, more.keys) }
+        if more.bytes != 0 { unsafe keyspace_counter_add(place + 1, more.bytes) }
+    }
+
+    private func place(of owner: Principal) -> UnsafeMutablePointer<Int>? {
+        guard owner.rawValue >= Principal.firstNamed else { return nil }
+        return unsafe counters + 2 * Int(owner.rawValue)
+    }
+}
+
+extension Keyspace {
+    /// Whether a command would take the record's owner over the quota.
+    @inline(never)
+    mutating func exceeds(_ quota: Quota, _ command: borrowing Command, at now: Int64) -> Bool {
+        let kind = command.kind
+        guard kind == .put || kind == .splice, !command.isSequel else {
+            return false
+        }
+        let live = get(command.key, at: now)
+        // Any other refusal comes first: a stranger must not learn how much the owner has.
+        guard refusal(command, live) == nil else { return false }
+        var more = Quota.Amount(keys: 0, bytes: 0)
+        if kind == .put {
+            more.bytes = unsafe command.value.bytes.count - (live?.valueCount ?? 0)
+        } else {
+            more.bytes = Self.growth(command.splice, command.value.kind)
+            if more.bytes <= 0 { return false }
+        }
+        if live == nil {
+            more.keys = 1
+            more.bytes += unsafe command.key.bytes.count
+        }
+        var owner = command.principal
+        if let live { owner = live.owner }
+        return !quota.allows(more, for: owner)
+    }
+
+    /// Every member that is written counts as a new one.
+    private static func growth(_ splice: ListSplice, _ kind: ValueKind) -> Int {
+        guard kind.hasMembers else { return unsafe splice.inserted.count - splice.removed }
+        var (place, bytes) = (0, 0)
+        while let edit = unsafe MemberEdits.edit(splice.inserted, kind, at: &place) {
+            if !edit.isRemoval { bytes += unsafe edit.bytes.count }
+        }
+        return bytes
+    }
+
+    /// Stops the process if the counters differ from these records. For a quota of one keyspace.
+    func audit(_ quota: Quota, _ alive: Set<Ref>) {
+        var owned: [Principal: Quota.Amount] = [:]
+        for ref in alive {
+            let record = records[ref]
+            var amount = owned[record.owner] ?? Quota.Amount(keys: 0, bytes: 0)
+            amount.keys += 1
+            amount.bytes += record.keyCount + record.valueCount
+            owned[record.owner] = amount
+        }
+        for (owner, amount) in owned {
+            invariant(quota.used(by: owner) ?? amount == amount, "an owner's quota is miscounted")
+        }
+    }
+}

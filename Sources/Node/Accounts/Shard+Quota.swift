@@ -1,0 +1,28 @@
+import Keyspace
+import Wire
+
+/// `--quota-keys` and `--quota-bytes` as clients see them. `Keyspace/Quota` counts, and checks each write.
+extension Shard {
+    /// Adds the limits, and what an owner has left of them, to the head of a reply.
+    @inline(never)
+    mutating func writeQuota(of owner: UInt32, into writer: inout ByteWriter) {
+        guard let quota = settings.quota, let used = quota.used(by: RecordOwner(rawValue: owner))
+        else { return }
+        let limit = quota.limit
+        if limit.keys != .max {
+            let left = UInt64(clamping: limit.keys - used.keys)
+            HTTPReplyHead.field("Quota-Keys-Limit", decimal: UInt64(limit.keys), into: &writer)
+            HTTPReplyHead.field("Quota-Keys-Remaining", decimal: left, into: &writer)
+        }
+        if limit.bytes != .max {
+            let left = UInt64(clamping: limit.bytes - used.bytes)
+            HTTPReplyHead.field("Quota-Bytes-Limit", decimal: UInt64(limit.bytes), into: &writer)
+            HTTPReplyHead.field("Quota-Bytes-Remaining", decimal: left, into: &writer)
+        }
+    }
+
+    /// For a command of several writes, which must not stop after some: whether all of them fit.
+    mutating func fitsQuota(keys: Int, bytes: Int, _ asker: Asker) -> Bool {
+        settings.quota?.allows(Quota.Amount(keys: keys, bytes: bytes), for: asker.principal) ?? true
+    }
+}

@@ -1,0 +1,85 @@
+import Identity
+import Machine
+
+/// Keeps the accounts and API keys in memory equal to those in PostgreSQL, so that no login and no request
+/// waits for the database. With `DATABASE_URL`, nothing else adds a key to `KeyRing` or removes one.
+struct AccountMirror {
+    let postgres: Postgres
+    let credentials: SharedCredentials
+    let owners: OwnerNumbers
+    let shardWakers: [Waker]
+    let log: Log
+    /// The last change that was applied.
+    var revision = 0
+
+    /// Reads all rows. `adopt` gets the accounts, a page at a time.
+    mutating func readAll(adopt: ([Account]) -> Void) throws(Postgres.Failure) {
+        // Read first: a row that changes between two pages is then read again by `follow`.
+        let latest = try postgres.number(Statements.revision)
+        var gone = credentials.keys.identifiers
+        for statement in [Statements.accounts, Statements.keys] {
+            var rows = try postgres.run(statement, [""])
+            while let last = rows.last {
+                apply(rows, adopt)
+                gone.subtract(rows.compactMap { Self.identifier($0[1]) })
+                rows = try postgres.run(statement, [last[1]])
+            }
+        }
+        for id in gone { replace(id, with: nil) }
+        revision = latest
+    }
+
+    /// Reads the rows that have changed.
+    mutating func follow(adopt: ([Account]) -> Void) throws(Postgres.Failure) {
+        while true {
+            let rows = try postgres.run(Statements.changes, ["\(revision)"])
+            guard let last = rows.last else { return }
+            // The list has dropped changes that this node has not seen.
+            guard Int(last[3]) == revision + rows.count else { return try readAll(adopt: adopt) }
+            apply(rows, adopt)
+            revision += rows.count
+            if rows.count < Statements.pageRows { return }
+        }
+    }
+
+    private func apply(_ rows: [[String]], _ adopt: ([Account]) -> Void) {
+        var accounts: [Account] = []
+        for row in rows {
+            let (table, id, json) = (row[0], row[1], Array(row[2].utf8))
+            if table == "accounts" {
+                if let account = unsafe Account(encoded: json.span.bytes) {
+                    // Records show their owner's name.
+                    _ = unsafe Array(account.name.text.utf8).withUnsafeBytes {
+                        unsafe owners.number(adding: account.id, name: $0)
+                    }
+                    accounts.append(account)
+                    continue
+                }
+            } else if let id = Self.identifier(id) {
+                // A key that can't be read opens nothing.
+                let key = json.isEmpty ? nil : StoredKey(encoded: json)
+                replace(id, with: key)
+                if key != nil || json.isEmpty { continue }
+            }
+            log.warn("unreadable row in the database", ("table", table), ("id", id))
+        }
+        if !accounts.isEmpty { adopt(accounts) }
+    }
+
+    private func replace(_ id: Identifier, with key: StoredKey?) {
+        if var known = credentials.keys.key(id) {
+            known.lastUsedAtMs = key?.lastUsedAtMs ?? 0
+            if known == key { return credentials.keys.noteUse(of: id, atMs: known.lastUsedAtMs) }
+            credentials.keys.remove(id)
+            credentials.ends.end(key: id)
+            // The key's streams end at once, also where their shard sleeps.
+            for waker in shardWakers { waker.wake() }
+        }
+        if let key { credentials.keys.adopt(key) }
+    }
+
+    private static func identifier(_ text: String) -> Identifier? {
+        let bytes = Array(text.utf8)
+        return unsafe Identifier(bytes.span.bytes)
+    }
+}

@@ -1,0 +1,69 @@
+import Identity
+import Machine
+import Wire
+
+/// A shard's side of `DATABASE_URL`: it sends requests to the database's thread and takes the answers.
+extension Shard {
+    /// Lets the database's thread answer a request. False: the request was refused here.
+    @discardableResult
+    mutating func ask(
+        _ database: DatabaseExchange, _ work: DatabaseExchange.Work, for user: Identifier,
+        _ line: Line, _ shape: ReplyShape
+    ) -> Bool {
+        let ticket = awaitAnswer(line, shape)
+        if database.submit(.init(work: work, user: user, shard: number, ticket: ticket)) {
+            return true
+        }
+        let sentence = database.isAway ? DatabaseExchange.away : .tooBusy
+        sendAnswer(
+            .serviceUnavailable, AnswerExtras(retryAfterS: 1), sentence.body, to: number,
+            ticket: ticket)
+        return false
+    }
+
+    /// Sends a record of the desk to the database. False: it belongs in the node's own store.
+    mutating func storeInDatabase(_ record: DeskRecord) -> Bool {
+        guard let database = accounts.database, record.table == ReservedTable.accounts,
+            let desk = unsafe accounts.desk
+        else { return false }
+        let encoded = record.value
+        guard let account = unsafe Account(encoded: encoded.span.bytes) else {
+            fatalError("the desk has made an account that can't be read")
+        }
+        let former = unsafe desk.pointee.logins.account(named: account.name)
+        let request = DatabaseExchange.Request(
+            work: .store(account, former: former), user: account.id, shard: number,
+            ticket: record.serial)
+        if !database.submit(request) { accountStored(record.serial, .serviceUnavailable) }
+        return true
+    }
+
+    @inline(never)
+    mutating func readDatabaseAnswers() {
+        guard let database = accounts.database else { return }
+        for answer in database.takeAnswers(for: number) {
+            switch answer {
+            case .reply(let ticket, let status, let extras, let body):
+                sendAnswer(status, extras, body, to: number, ticket: ticket)
+            case .stored(let serial, let isStored):
+                accountStored(serial, isStored ? .created : .serviceUnavailable)
+            case .adopt(let changed): adoptFromDatabase(changed)
+            }
+        }
+    }
+
+    private mutating func adoptFromDatabase(_ changed: [Account]) {
+        guard let desk = unsafe accounts.desk else { return }
+        // The accounts that were read at the start are older than these.
+        if isLoading { takeLoaded() }
+        for account in changed {
+            let former = unsafe desk.pointee.logins.account(named: account.name)
+            unsafe desk.pointee.adopt(account)
+            guard account.state != .active, account.state != former?.state else { continue }
+            unsafe desk.pointee.end(
+                nil, of: account.id, nowMs: UInt64(turn.wallMs), then: .loggedOut,
+                asker: LoginAnswer.nobody)
+        }
+        storeAccounts()
+    }
+}
