@@ -5,18 +5,22 @@
 # round and are medians over the rounds. The server's processor time for a command stands beside its
 # rate: at one request a connection the generator is mostly the one at its limit, and two servers then
 # show its rate. Ends with PASS or FAIL for each bar whose part took part; exits 1 when one failed.
-# About eight minutes.
+# About twelve minutes.
 #
 #   bench-scripts/resp.sh
 #   PARTS=plain ROUNDS=5 bench-scripts/resp.sh
 #
-#   PARTS        of: plain everysec always others memory                            (all)
+#   PARTS        of: plain everysec always others members memory small              (all)
 #                plain      GET and SET without persistence; needletail, which always has a log,
 #                           never syncs it
 #                everysec   SET with logs that are synced each second
 #                always     SET with logs that are synced before each reply
 #                others     INCR, LPUSH, LPOP; and MSET of ten, by redis-benchmark
 #                memory     what 100,000 records take
+#                members    HSET, HGET, SADD, SINTER, ZADD, ZRANGE, by redis-benchmark; judged by
+#                           processor time
+#                small      what 100,000 hashes, sets and sorted sets of ten members take
+#   VALKEY       Valkey 9's server, which takes part in `members` and `small`       (valkey-server, if there)
 #   ROUNDS       runs of each                                                       (3)
 #   SECONDS_EACH of one run                                                         (3)
 #   SIZE         bytes of a value                                                   (348)
@@ -27,7 +31,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh
 
-PARTS=${PARTS:-plain everysec always others memory}
+PARTS=${PARTS:-plain everysec always others members memory small}
+VALKEY=${VALKEY:-$(command -v valkey-server || true)}
 ROUNDS=${ROUNDS:-3}
 SECONDS_EACH=${SECONDS_EACH:-3}
 SIZE=${SIZE:-348}
@@ -36,7 +41,7 @@ IO=${IO:-auto}
 records=100000
 (($# == 0)) || refuse "takes no arguments; its settings are in the environment, see its first lines"
 for part in $PARTS; do
-    [[ $part =~ ^(plain|everysec|always|others|memory)$ ]] || refuse "no part is called $part"
+    [[ $part =~ ^(plain|everysec|always|others|members|memory|small)$ ]] || refuse "no part is called $part"
 done
 [[ $ROUNDS =~ ^[1-9][0-9]?$ && $SECONDS_EACH =~ ^[1-9][0-9]?$ ]] ||
     refuse "ROUNDS and SECONDS_EACH are numbers from 1 to 99"
@@ -48,7 +53,7 @@ need_needletail
 need curl curl
 need redis-server redis-server
 need redis-benchmark redis-tools
-read -r port[needletail] port[redis] < <(free_ports 2)
+read -r port[needletail] port[redis] port[valkey] < <(free_ports 3)
 keep_memory
 rows=$temp/rows
 touch "$rows"
@@ -63,11 +68,34 @@ up() {
     start_needletail needletail --shards 1 --io "$IO" --fsync "$ours" --snapshot-after 256MiB
     start redis redis-server --port "${port[redis]}" --bind 127.0.0.1 --dir "$temp/redis" --save '' \
         --auto-aof-rewrite-percentage 0 "${redis[@]}"
+    servers=(needletail redis)
+}
+also_valkey() {
+    [[ $VALKEY ]] || return 0
+    start valkey "$VALKEY" --port "${port[valkey]}" --bind 127.0.0.1 --dir "$temp/redis" --save ''
+    servers+=(valkey)
 }
 down() {
-    stop needletail
-    stop redis
+    local server
+    for server in "${servers[@]}"; do stop "$server"; done
 }
+# fill SERVER COMMAND KEY KEYS MEMBERS: collections named KEY and twelve digits, as redis-benchmark writes them.
+fill() {
+    awk -v verb="$2" -v key="$3" -v keys="$4" -v members="$5" '
+        function word(text) { printf "$%d\r\n%s\r\n", length(text), text }
+        BEGIN {
+            for (k = 0; k < keys; k++) {
+                printf "*%d\r\n", 2 + members * (verb == "SADD" ? 1 : 2)
+                word(verb); word(sprintf("%s%012d", key, k))
+                for (m = 0; m < members; m++) {
+                    if (verb == "ZADD") word((k + m * 37) % 1000)
+                    word("member:" m * (k % 2 + 1))
+                    if (verb == "HSET") word("value:" k)
+                }
+            }
+        }' | redis-cli -p "${port[$1]}" --pipe >/dev/null
+}
+resident() { awk '/VmRSS/ { print $2 / 1024 }' "/proc/${pid[$1]}/status"; }
 # Processor time of a server so far, in microseconds.
 spent() { awk -v hz="$(getconf CLK_TCK)" '{ sub(/^.*\) /, ""); print ($12 + $13) * 1000000 / hz }' "/proc/${pid[$1]}/stat"; }
 # row WORK SERVER RATE CPU BUSY
@@ -95,7 +123,7 @@ PYTHON
 theirs() {
     local work=$1 depth=$2 requests=$3 server before after rate began
     shift 3
-    for server in needletail redis; do
+    for server in "${servers[@]}"; do
         before=$(spent $server) began=$(date +%s%N)
         rate=$(taskset -c "$CLIENT_CPUS" "${realtime[@]}" redis-benchmark -p "${port[$server]}" -c "$CONNECTIONS" \
             -P "$depth" -n "$requests" -r "$records" --csv "$@" | tail -n 1 | awk -F '","' '{ print $2 }')
@@ -147,6 +175,39 @@ if has others; then
     down
 fi
 
+if has members; then
+    up none
+    also_valkey
+    for server in "${servers[@]}"; do fill "$server" SADD tags: 2 20; done
+    for round in $(seq 1 "$ROUNDS"); do
+        for depth in 1 16; do
+            say "members, P$depth, round $round"
+            count=$((SECONDS_EACH * 30000 * (depth == 1 ? 1 : 8)))
+            for line in "HSET hash field:__rand_int__ __rand_int__" "HGET hash field:__rand_int__" \
+                "SADD set member:__rand_int__" "SINTER tags:000000000000 tags:000000000001" \
+                "ZADD ranking __rand_int__ member:__rand_int__" "ZRANGE ranking 0 9 WITHSCORES"; do
+                read -ra words <<<"$line"
+                theirs "${words[0]} P$depth" "$depth" "$count" "${words[@]}"
+            done
+        done
+    done
+    down
+fi
+
+if has small; then
+    [[ $VALKEY ]] || say "small: no Valkey, so its bar is not judged; give VALKEY"
+    for kind in HSET:hashes SADD:sets ZADD:zsets; do
+        say "small ${kind#*:}"
+        up none
+        also_valkey
+        for server in "${servers[@]}"; do fill "$server" "${kind%:*}" key: "$records" 10; done
+        # Each server gives back the buffers of a burst after a second or two.
+        sleep 3
+        for server in "${servers[@]}"; do row "memory of small ${kind#*:}" "$server" "$(resident "$server")" 0 0; done
+        down
+    done
+fi
+
 if has memory; then
     for round in $(seq 1 "$ROUNDS"); do
         say "memory, round $round"
@@ -154,8 +215,7 @@ if has memory; then
         for server in needletail redis; do
             bench resp "127.0.0.1:${port[$server]}" --command set --keys "$records" --size "$SIZE" --distribution sequential \
                 --requests "$records" --connections "$CONNECTIONS" --pipeline 16 --quiet >/dev/null
-            row "memory of $records records" $server \
-                "$(awk '/VmRSS/ { print $2 / 1024 }' "/proc/${pid[$server]}/status")" 0 0
+            row "memory of $records records" $server "$(resident $server)" 0 0
         done
         down
     done
@@ -178,21 +238,27 @@ for work, servers in works.items():
     rate = median(a[0] / b[0] for a, b in zip(ours, theirs))
     if "memory" in work:
         print(f"{work:26}{middle(ours, 0):9.1f} MiB{middle(theirs, 0):7.1f} MiB{rate:7.2f}")
-        ratios[work] = rate
+        if "valkey" in servers:
+            ratios[work] = middle(ours, 0) / middle(servers["valkey"], 0)
+            print(f"{'  beside Valkey':39}{middle(servers['valkey'], 0):7.1f} MiB{ratios[work]:7.2f}")
+        elif "small" not in work:
+            ratios[work] = rate
         continue
     cpu = median(b[1] / a[1] if a[1] else 0 for a, b in zip(ours, theirs))
-    ratios[work] = rate
+    ratios[work] = cpu if work.split()[0] in ("HSET", "HGET", "SADD", "SINTER", "ZADD", "ZRANGE") else rate
     print(f"{work:26}{middle(ours, 0):13,.0f}{middle(theirs, 0):11,.0f}{rate:7.2f}{middle(ours, 1):9.2f}"
           f"{middle(theirs, 1):7.2f}{cpu:9.2f}{middle(ours, 2):8.0f}{middle(theirs, 2):6.0f}")
+    if valkey := servers.get("valkey"):
+        print(f"{'  beside Valkey':39}{middle(valkey, 0):11,.0f}{middle(valkey, 1):23.2f}{middle(valkey, 1) / middle(ours, 1):9.2f}")
 print("\n`less by`: redis' processor time for a command over ours. `busy`: of the server's CPU; below 90 the")
 print("generator or the disk was the limit.\n")
 bars = {"GET P1": 1.3, "GET P16": 1.05, "SET P1": 1.2, "SET P16": 1.0}
 failed = False
 for work, ratio in ratios.items():
     most = "memory" in work
-    bar = 1.0 if most else bars.get(work, 1.0)
+    peer, bar = ("Valkey", 0.9) if "small" in work else ("redis-server", bars.get(work, 1.0))
     kept = ratio <= bar if most else ratio >= bar
     failed |= not kept
-    print(f"{'PASS' if kept else 'FAIL'}  {work}: {ratio:.2f} of redis-server's, at {'most' if most else 'least'} {bar}")
+    print(f"{'PASS' if kept else 'FAIL'}  {work}: {ratio:.2f} of {peer}'s, at {'most' if most else 'least'} {bar}")
 sys.exit(failed)
 PYTHON

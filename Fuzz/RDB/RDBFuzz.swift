@@ -37,7 +37,7 @@ private struct Reading: Equatable {
 private func held(_ entry: RDBEntry) -> Int {
     switch entry.value {
     case .string(let bytes): bytes.count
-    case .list(let parts), .set(let parts), .hash(let parts):
+    case .list(let parts), .set(let parts), .hash(let parts, _):
         parts.reduce(0) { $0 + $1.count + 8 }
     case .sortedSet(let members): members.reduce(0) { $0 + $1.member.count + 16 }
     }

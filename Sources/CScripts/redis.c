@@ -138,9 +138,9 @@ static void add_bulk(lua_State *L, script *s, const char *text, size_t count) {
     add(L, s, "\r\n", 2);
 }
 
-// A line of text, on which no other line can begin.
+// A line of text, on which no other line can begin. A `kind` of 0 is none.
 static void add_line(lua_State *L, script *s, char kind, const char *text, size_t count) {
-    add(L, s, &kind, 1);
+    if (kind) add(L, s, &kind, 1);
     size_t start = s->out.count;
     add(L, s, text, count);
     for (size_t i = start; i < s->out.count; i++) {
@@ -201,7 +201,8 @@ static void write_table(lua_State *L, script *s, int depth) {
     }
     if (has_field(L, "big_number", LUA_TSTRING)) {
         text = lua_tolstring(L, -1, &count);
-        if (is_3) add_line(L, s, '(', text, count); else add_bulk(L, s, text, count);
+        if (!is_3) add_head(L, s, '$', (long long)count);
+        add_line(L, s, is_3 ? '(' : 0, text, count);
         lua_pop(L, 1);
         return;
     }
@@ -310,7 +311,7 @@ static int fail(lua_State *L, int raises, const char *text) {
 static const char *pack(lua_State *L, script *s) {
     int count = lua_gettop(L);
     if (count == 0) return "ERR Please specify at least one argument for this redis lib call";
-    luaL_checkstack(L, 2, "too many arguments");
+    // A C function has LUA_MINSTACK free slots above its arguments, however many those are.
     size_t all = 8 + (size_t)count * 8;
     for (int i = 1; i <= count; i++) {
         int type = lua_type(L, i);
@@ -370,6 +371,29 @@ static int redis_acl_check_cmd(lua_State *L) {
     return 1;
 }
 
+// What is wrong with the table of named arguments at 1, whose four values are at 3 to 6; NULL: nothing.
+static const char *named_mistake(lua_State *L) {
+    int unknown = 0;
+    for (lua_pushnil(L); lua_next(L, 1); lua_pop(L, 1)) unknown++;
+    for (int i = 3; i <= 6; i++) unknown -= !lua_isnil(L, i);
+    if (unknown > 0) return "ERR unknown argument given to redis.register_function";
+    if (lua_isnil(L, 3)) return "ERR redis.register_function must get a function name argument";
+    if (lua_type(L, 3) != LUA_TSTRING) {
+        return "ERR function_name argument given to redis.register_function must be a string";
+    }
+    if (lua_isnil(L, 4)) return "ERR redis.register_function must get a callback argument";
+    if (!lua_isfunction(L, 4)) {
+        return "ERR callback argument given to redis.register_function must be a function";
+    }
+    if (!lua_isnil(L, 5) && !lua_isstring(L, 5)) {
+        return "ERR description argument given to redis.register_function must be a string";
+    }
+    if (!lua_isnil(L, 6) && !lua_istable(L, 6)) {
+        return "ERR flags argument to redis.register_function must be a table representing function flags";
+    }
+    return NULL;
+}
+
 // Takes a name and a function, or a table with `function_name`, `callback`, `description` and `flags`. Keeps a
 // list: name, description, flags, function.
 static int redis_register_function(lua_State *L) {
@@ -394,6 +418,8 @@ static int redis_register_function(lua_State *L) {
         lua_getfield(L, 1, "callback");
         lua_getfield(L, 1, "description");
         lua_getfield(L, 1, "flags");
+        const char *mistake = named_mistake(L);
+        if (mistake) return fail(L, 1, mistake);
     } else {
         lua_pushvalue(L, 1);
         lua_pushvalue(L, 2);

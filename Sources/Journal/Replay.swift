@@ -35,7 +35,8 @@ public struct Replay {
         let isSplice = record.kind == .spliced
         let isUpdate = record.kind == .updated
         let hasParts = record.valueKind != .json
-        let isExpired = record.isExpired(at: now)
+        let isString = record.valueKind.isString
+        let isExpired = record.isExpired(at: now) && isString
         guard isSplice || isUpdate && hasParts, !isExpired else { return }
         let one = unsafe Passed(
             record: Replay.incoming(record, key, owner, contentType),
@@ -55,14 +56,20 @@ public struct Replay {
         }
         var incoming = Replay.incoming(record, key, owner, contentType)
         let isExpired = record.isExpired(at: now)
-        if isExpired { incoming.expire() }
-        guard record.kind == .spliced, !isExpired else {
+        // A later record may give a list or a collection more time, and say nothing of its value. So it
+        // is loaded all the same: nobody sees it, and the keyspace takes it out.
+        if isExpired, record.valueKind.isString { incoming.expire() }
+        guard record.kind == .spliced, !incoming.isTombstone else {
             return keyspace.apply(incoming, at: now, isLogged: false)
         }
         let splice = record.splice
         var applied = keyspace.apply(incoming, splicing: splice, on: record.base, at: now)
         if applied == .changed, bringBack(key, to: record.base, at: now, into: &keyspace) {
             applied = keyspace.apply(incoming, splicing: splice, on: record.base, at: now)
+        }
+        if applied == .changed, isExpired {
+            incoming.expire()
+            return keyspace.apply(incoming, at: now, isLogged: false)
         }
         if applied == .changed, record.isOvertaken || keyspace.evicts { return .stale }
         return applied

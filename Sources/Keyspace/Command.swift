@@ -211,6 +211,12 @@ public struct Change {
     /// keyspace.
     public var record: Record
 
+    /// Whether the key had no record before. An update without a position only removes expired fields.
+    @inlinable @inline(__always)
+    public var isCreation: Bool {
+        kind == .updated && record.created == record.stamp && position > 0
+    }
+
     @inlinable
     public init(
         kind: Kind, table: TableNumber, version: UInt64, stamp: Stamp, position: CommitPosition,

@@ -130,6 +130,11 @@ public struct Keyspace: ~Copyable {
     var random: UInt64
     /// Where small collections are changed.
     var members = MemberBuffer()
+    /// Behind a pointer, so that a copy of the keyspace retains nothing of it.
+    let fieldSchedule: UnsafeMutablePointer<FieldSchedule>
+    var scheduleBytes = 0
+    /// When `nextDueFields` has an answer; `.max` is never.
+    public internal(set) var nextFieldEndMs = Int64.max
     private let region: Region
 
     /// Makes an empty shard, or says why the kernel won't have it.
@@ -186,6 +191,8 @@ public struct Keyspace: ~Copyable {
         unsafe tables = .allocate(capacity: tablesCapacity)
         unsafe tables.initialize(repeating: TableState(), count: tablesCapacity)
         unsafe changes = .allocate(capacity: Keyspace.removalsPerCallMax + 2)
+        unsafe fieldSchedule = .allocate(capacity: 1)
+        unsafe fieldSchedule.initialize(to: FieldSchedule())
         tracksRecency = settings.eviction == .lru
         random = settings.seed | 1
     }
@@ -193,6 +200,7 @@ public struct Keyspace: ~Copyable {
     deinit {
         unsafe tables.deallocate()
         unsafe changes.deallocate()
+        unsafe fieldSchedule.deinitialize(count: 1).deallocate()
     }
 
     // MARK: Reading
@@ -222,9 +230,10 @@ public struct Keyspace: ~Copyable {
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
         guard ref != 0 else { return nil }
         let record = records[ref]
-        let stamp = record.stamp.rawValue
         let isThere = isVisible(record, at: now)
-        return Trace(number: isThere ? stamp : ~stamp, owner: record.owner, isThere: isThere)
+        return Trace(
+            number: isThere ? record.revision : ~record.stamp.rawValue, owner: record.owner,
+            isThere: isThere)
     }
 
     /// The same for who has called `fetch` since the last change: `near` is what it answered.
@@ -285,7 +294,7 @@ public struct Keyspace: ~Copyable {
 
     var otherBytes: Int {
         pages.residentBytes + index.directoryBytes + ExpiryWheel.bytes + tombstones.bytes
-            + tablesCapacity * MemoryLayout<TableState>.stride + promisedBytes
+            + tablesCapacity * MemoryLayout<TableState>.stride + promisedBytes + scheduleBytes
     }
 
     /// What the last changing call did, in order; good until the next.

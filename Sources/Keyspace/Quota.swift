@@ -1,4 +1,5 @@
 import CKeyspace
+import Invariant
 
 /// How many keys and bytes one user may own, and how many each has.
 ///

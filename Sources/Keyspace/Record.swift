@@ -76,6 +76,11 @@ public struct Record: Equatable {
     /// The order of this write among all writes anywhere.
     @inlinable public var stamp: Stamp { Stamp(rawValue: read(8, UInt64.self)) }
 
+    /// Another number after every change of the value. Fields that expire leave the stamp as it is.
+    @inlinable public var revision: UInt64 {
+        stamp.rawValue &+ (kind == .hash ? version &* 0x9E37_79B9 : 0)
+    }
+
     /// When it was written, in milliseconds since 1970, by the clock that never goes back.
     @inlinable public var timestamp: Int64 { stamp.milliseconds }
 

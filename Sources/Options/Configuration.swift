@@ -26,6 +26,7 @@ public struct Configuration: Sendable {
     public var snapshotEveryMs = 0
     /// The RDB file in `dir` that a first start takes in.
     public var dumpName = ""
+    public var dumpReader = DumpReaderChoice.redis
     /// As Redis' `notify-keyspace-events`; nil: what CONFIG SET chose last.
     public var keyEvents: String?
     /// `*`, or one origin as browsers send it.
@@ -180,6 +181,9 @@ public enum IOChoice: String, Sendable, CaseIterable {
 
 /// What happens to records when there is no room for another.
 public enum EvictionChoice: String, Sendable, CaseIterable { case none, lru }
+
+/// Which server is to read the node's RDB files.
+public enum DumpReaderChoice: String, Sendable, CaseIterable { case redis, valkey }
 
 /// Who may create an account.
 public enum SignupChoice: String, Sendable, CaseIterable { case open, closed }

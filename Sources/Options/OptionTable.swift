@@ -95,6 +95,10 @@ extension Option {
             doc: "The RDB file in --dir. SAVE and BGSAVE write it; the first start in a "
                 + "directory loads it."),
         Option(
+            "dump-for", .node, .choice { $0.dumpReader = $1 }, default: .value("redis"),
+            doc: "Whose form SAVE, DUMP and export write. Valkey 9 reads that of Redis too, unless "
+                + "a field of a hash has a time to live."),
+        Option(
             "notify-keyspace-events", .node,
             .text(
                 "CLASSES", "letters of Ag$lshzxeKEtdmn, as Redis has them",

@@ -147,18 +147,45 @@ struct JournalModel {
     /// Keys whose values are bytes of which parts are changed.
     static func isBytes(_ key: Int) -> Bool { key % 4 == 1 }
 
-    /// Keys whose values are sets. New members come after the others, as long as there are few.
+    /// Keys whose values are sets, hashes or sorted sets.
     static func isSet(_ key: Int) -> Bool { key % 4 == 2 }
 
-    private static func set(_ seeds: [UInt64]) -> [UInt8] {
+    private static func kind(ofSet key: Int) -> ValueKind {
+        [.set, .hash, .sortedSet][key / 4 % 3]
+    }
+
+    /// New members come after the others, as long as there are few. In a sorted set their seeds order them.
+    static func inOrder(_ key: Int, _ seeds: [UInt64]) -> [UInt64] {
+        isSet(key) && kind(ofSet: key) == .sortedSet ? seeds.sorted() : seeds
+    }
+
+    private static func score(_ seed: UInt64) -> Double { Double(seed >> 11) }
+
+    /// Every other field has an end, long after the trial.
+    private static func endMs(_ seed: UInt64) -> Int64 {
+        seed % 2 == 0 ? 0 : 1 << 45 + Int64(seed >> 32)
+    }
+
+    private static func put(_ seed: UInt64, _ kind: ValueKind, into edits: inout MemberEdits) {
+        unsafe element(seed).withUnsafeBytes { name in
+            switch kind {
+            case .hash: unsafe edits.put(name, name, endMs: endMs(seed))
+            case .sortedSet: unsafe edits.put(name, score(seed))
+            default: unsafe edits.put(name)
+            }
+        }
+    }
+
+    private static func set(_ key: Int, _ seeds: [UInt64]) -> [UInt8] {
         var members = MemberBuffer()
-        members.begin(.set, seed: 1)
+        members.begin(kind(ofSet: key), seed: 1)
         for seed in seeds {
             let name = element(seed)
-            var room = [UInt8](repeating: 0, count: MemberEdits.bytesMax(name: name.count))
+            var room = [UInt8](
+                repeating: 0, count: MemberEdits.bytesMax(name: name.count, value: name.count))
             unsafe room.withUnsafeMutableBytes { room in
                 var edits = unsafe MemberEdits(in: room)
-                unsafe name.withUnsafeBytes { unsafe edits.put($0) }
+                put(seed, kind(ofSet: key), into: &edits)
                 // A member lies in a set as it does in a change, behind its mark.
                 unsafe members.put(encoded: UnsafeRawBufferPointer(rebasing: edits.bytes[1...]))
             }
@@ -166,15 +193,17 @@ struct JournalModel {
         return unsafe Array(members.value)
     }
 
-    private static func edits(_ splice: Splice) -> [UInt8] {
+    private static func edits(_ key: Int, _ splice: Splice) -> [UInt8] {
         let gone = splice.before[splice.range].map(element)
         let come = splice.inserted.map(element)
-        let bytes = (gone + come).reduce(0) { $0 + MemberEdits.bytesMax(name: $1.count) }
+        let bytes = (gone + come).reduce(0) {
+            $0 + MemberEdits.bytesMax(name: $1.count, value: $1.count)
+        }
         var room = [UInt8](repeating: 0, count: bytes)
         let used = unsafe room.withUnsafeMutableBytes { room in
             var edits = unsafe MemberEdits(in: room)
             for name in gone { unsafe name.withUnsafeBytes { unsafe edits.remove($0) } }
-            for name in come { unsafe name.withUnsafeBytes { unsafe edits.put($0) } }
+            for seed in splice.inserted { put(seed, kind(ofSet: key), into: &edits) }
             return edits.bytesCount
         }
         return Array(room[..<used])
@@ -187,6 +216,12 @@ struct JournalModel {
         members.each(0..<members.count) { member in
             guard unsafe member.name.count >= 8 else { return }
             let seed = unsafe member.name.loadUnaligned(as: UInt64.self)
+            if members.kind == .sortedSet, member.score != score(seed) { return }
+            if members.kind == .hash {
+                guard member.endMs == endMs(seed), unsafe isSame(member.value, element(seed)) else {
+                    return
+                }
+            }
             if unsafe isSame(member.name, element(seed)) { seeds.append(seed) }
         }
         return seeds.count == members.count ? seeds : nil
@@ -253,10 +288,12 @@ struct JournalModel {
     ) -> Answer {
         var value: [UInt8] = []
         if let splice {
-            value = isSet(key) ? edits(splice) : parts(key, splice.inserted)
+            value = isSet(key) ? edits(key, splice) : parts(key, splice.inserted)
         } else if kind == .updated {
             value =
-                item.list.map { isBytes(key) ? parts(key, $0) : isSet(key) ? set($0) : list($0) }
+                item.list.map {
+                    isBytes(key) ? parts(key, $0) : isSet(key) ? set(key, $0) : list($0)
+                }
                 ?? Self.value(item.value)
         }
         return unsafe Self.key(key).withUnsafeBytes { name in
@@ -274,7 +311,8 @@ struct JournalModel {
                     unsafe record.table = table
                     unsafe record.key = name
                     if item.list != nil {
-                        record.valueKind = isBytes(key) ? .bytes : isSet(key) ? .set : .list
+                        record.valueKind =
+                            isBytes(key) ? .bytes : isSet(key) ? Self.kind(ofSet: key) : .list
                     }
                     unsafe record.value = value
                     record.transaction = UInt64(transaction + 1)
@@ -367,7 +405,7 @@ struct JournalModel {
                     } else if record.kind == .list {
                         item.list = unsafe JournalModel.seeds(record.value)
                         if item.list == nil { wrong = "a list came back as none that was written" }
-                    } else if record.kind == .set {
+                    } else if record.kind.hasMembers {
                         item.list = unsafe JournalModel.seeds(ofSet: record.value)
                         if item.list == nil { wrong = "a set came back as none that was written" }
                     } else if record.kind == .bytes {

@@ -159,7 +159,8 @@ struct JournalRun {
             item.value = 0
             item.owner = 0
         } else if key % 2 == 0 || JournalModel.isBytes(key) {
-            item.list = (0..<1 + random.below(8)).map { _ in random.next() }
+            item.list = JournalModel.inOrder(
+                key, (0..<1 + random.below(8)).map { _ in random.next() })
         }
         return (
             isDelete ? .deleted : .updated, item,
@@ -186,7 +187,7 @@ struct JournalRun {
         item.version += 1
         if JournalModel.isSet(key) {
             item.list?.removeSubrange(range)
-            item.list?.append(contentsOf: inserted)
+            item.list = item.list.map { JournalModel.inOrder(key, $0 + inserted) }
         } else {
             item.list?.replaceSubrange(range, with: inserted)
         }

@@ -81,8 +81,9 @@ struct RDBExample: CustomTestStringConvertible {
         RDBEntry(database: 0, key: bytes("k"), value: .set(members.map { bytes($0) }))
     }
 
-    private static func hash(_ parts: [String]) -> RDBEntry {
-        RDBEntry(database: 0, key: bytes("k"), value: .hash(parts.map { bytes($0) }))
+    private static func hash(_ parts: [String], _ endsMs: [Int64] = []) -> RDBEntry {
+        RDBEntry(
+            database: 0, key: bytes("k"), value: .hash(parts.map { bytes($0) }, endsMs: endsMs))
     }
 
     private static func ranking(_ members: [(String, Double)]) -> RDBEntry {
@@ -231,10 +232,15 @@ struct RDBExample: CustomTestStringConvertible {
         ) { $0.otherHashes = 1 },
         good(
             "hashes whose fields expire",
-            [22] + k + [1, 0] + v + v + [23] + k + v
-                + [24] + k + [0, 0, 0, 0, 0, 0, 0, 0, 1, 5] + v + v
-                + [25] + k + [0, 0, 0, 0, 0, 0, 0, 0] + v
-        ) { $0.otherHashes = 4 },
+            [
+                [22], k, [1, 9], v, v, [23], k, string(listpack([[1], [2], [0]])),
+                [24], k, [100, 0, 0, 0, 0, 0, 0, 0, 2, 5], v, v, [0], k, v,
+                [25], k, [7, 0, 0, 0, 0, 0, 0, 0], string(listpack([[1], [2], [7]])),
+            ].flatMap { (part: [UInt8]) in part },
+            [
+                hash(["v", "v"], [9]), hash(["1", "2"]), hash(["v", "v", "k", "v"], [104, 0]),
+                hash(["1", "2"], [7]),
+            ]),
         good(
             "sorted sets",
             [3] + k + [3] + v + [3] + bytes("1.5") + v + [254] + v + [255]

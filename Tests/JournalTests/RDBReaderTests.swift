@@ -69,16 +69,21 @@ import Testing
         defer { fclose(file) }
         var bytes = [UInt8](repeating: 0, count: 1000)
         bytes.removeLast(bytes.count - fread(&bytes, 1, bytes.count, file))
-        let reading = RDBReading(bytes)
+        var reading = RDBReading(bytes)
         #expect(reading.damage == nil)
+        // One of the hashes has a field that expires.
+        let expiring = reading.entries.firstIndex {
+            guard case .hash(_, let endsMs) = $0.value else { return false }
+            return endsMs.contains { $0 > 1_700_000_000_000 }
+        }
+        reading.entries.remove(at: try #require(expiring))
         #expect(
             reading.entries.map { String(decoding: $0.key, as: UTF8.self) }
                 == ["greeting", "long", "list", "plain", "set", "elsewhere"])
         #expect(reading.entries[2].value == .list(["a", "b", "3"].map { Array($0.utf8) }))
         #expect(reading.entries.map(\.database) == [0, 0, 0, 0, 0, 5])
         #expect(reading.entries[1].expiresAtMs == 4_000_000_000_000)
-        // One of the hashes has a field that expires.
-        #expect(reading.totals.hashes == 1 && reading.totals.otherHashes == 1)
+        #expect(reading.totals.hashes == 2 && reading.totals.passedOver == 0)
     }
 
     @Test func `what follows the end is not passed over in silence`() {

@@ -17,7 +17,7 @@ struct RDBRedisTests {
             case .string(let value): commands.append(words("SET") + [entry.key, value])
             case .list(let elements): commands.append(words("RPUSH") + [entry.key] + elements)
             case .set(let members): commands.append(words("SADD") + [entry.key] + members)
-            case .hash(let parts): commands.append(words("HSET") + [entry.key] + parts)
+            case .hash(let parts, _): commands.append(words("HSET") + [entry.key] + parts)
             case .sortedSet(let members):
                 commands.append(
                     words("ZADD") + [entry.key]
@@ -54,7 +54,7 @@ struct RDBRedisTests {
             case .set(let members):
                 commands.append(words("SMISMEMBER") + [entry.key] + members)
                 expected.append(.list(members.map { _ in .number(1) }))
-            case .hash(let parts):
+            case .hash(let parts, _):
                 let fields = stride(from: 0, to: parts.count, by: 2)
                 commands.append(words("HMGET") + [entry.key] + fields.map { parts[$0] })
                 expected.append(.list(fields.map { .text(parts[$0 + 1]) }))
@@ -159,8 +159,7 @@ struct RDBRedisTests {
         (expected.streams, expected.functions) = (1, 1)
         #expect(reading.totals == expected)
         #expect(
-            reading.totals.warning
-                == "1 stream, 1 function library")
+            reading.totals.warning == "1 stream")
         for window in [1, 7, 4096] { #expect(RDBReading(file, window: window) == reading) }
     }
 

@@ -150,7 +150,7 @@ extension Array where Element == RDBEntry {
             case .string, .list: break
             case .set(let members):
                 entry.value = .set(members.sorted { $0.lexicographicallyPrecedes($1) })
-            case .hash(let parts):
+            case .hash(let parts, _):
                 let fields = stride(from: 0, to: parts.count, by: 2).sorted {
                     parts[$0].lexicographicallyPrecedes(parts[$1])
                 }

@@ -8,6 +8,7 @@ import Testing
     private final class Loader {
         private var keyspace: Keyspace
         private var replay = Replay()
+        private var now: Int64 = 0
 
         init(_ eviction: Eviction = .none) throws {
             var settings = Keyspace.Settings(seed: 3)
@@ -21,7 +22,8 @@ import Testing
         func take(_ sample: Sample, isOvertaken: Bool = false, at now: Int64 = 0)
             -> Keyspace.Applied
         {
-            sample.withRecord { record in
+            self.now = now
+            return sample.withRecord { record in
                 var record = copy record
                 record.isOvertaken = isOvertaken
                 let key = unsafe Key(0, record.key, keyspace.hashing)
@@ -38,7 +40,7 @@ import Testing
 
         var list: [String]? {
             Array("key".utf8).withUnsafeBytes { key in
-                guard let record = keyspace.get(Key(0, key, keyspace.hashing), at: 0),
+                guard let record = keyspace.get(Key(0, key, keyspace.hashing), at: now),
                     ListForm.isValid(record.value)
                 else { return nil }
                 let form = ListForm(record.value)

@@ -32,6 +32,7 @@ import Wire
         #expect(try redis.ask(["ZINTER", "12"] + rankings + ["WITHSCORES"]) == "[all 66]")
         #expect(try redis.ask(["ZUNIONSTORE", "sum", "12"] + rankings) == "13")
         #expect(try redis.ask("ZREVRANGE", "sum", "0", "0", "WITHSCORES") == "[all 66]")
+        #expect(try redis.ask("ZREVRANK", "sum", "all", "WITHSCORE") == "[0 66]")
         // A set counts as a sorted set, on another shard, too.
         #expect(try redis.ask("ZINTER", "2", "set1", "ranking5", "WITHSCORES") == "[all 6]")
         for number in 0..<12 {

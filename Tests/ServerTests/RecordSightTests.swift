@@ -78,6 +78,8 @@ import Wire
         case .dump: .reads(["dump", "hers"])
         case .hget, .hexists, .hstrlen, .hmget: .reads([command.rawValue, "hash", "f"])
         case .hgetall, .hlen, .hkeys, .hvals, .hrandfield: .reads([command.rawValue, "hash"])
+        case .httl, .hpttl, .hexpiretime, .hpexpiretime:
+            .reads([command.rawValue, "hash", "FIELDS", "1", "f"])
         case .hscan: .reads(["hscan", "hash", "0"])
         case .smembers, .scard, .srandmember, .sinter, .sunion, .sdiff:
             .reads([command.rawValue, "set"])
@@ -126,6 +128,9 @@ import Wire
         case .blmpop: .changes(["blmpop", "1", "1", "anylist", "LEFT"])
         case .hset, .hsetnx, .hmset, .hincrby, .hincrbyfloat:
             .changes([command.rawValue, "anyhash", "f", "1"])
+        case .hexpire, .hpexpire, .hexpireat, .hpexpireat:
+            .changes([command.rawValue, "anyhash", "1", "FIELDS", "1", "f"])
+        case .hpersist: .changes(["hpersist", "anyhash", "FIELDS", "1", "f"])
         case .hdel: .changes(["hdel", "anyhash", "f"])
         case .sadd, .srem: .changes([command.rawValue, "anyset", "a"])
         case .spop: .changes(["spop", "anyset"])

@@ -12,11 +12,14 @@ import Wire
         return line.map { String($0.dropFirst(name.count + 1)) }
     }
 
-    /// The dump's hashes and its set have no place here. SAVE wrote over the only file that had them.
+    /// The dump's empty key has no place here. SAVE wrote over the only file that had it.
     @Test func `a dump that came in only in part is kept when SAVE writes a new one`() throws {
         let home = try Server.temporaryDirectory()
         defer { Server.removeTree(home) }
-        let original = try #require(fileBytes("Tests/Fixtures/valkey-9.rdb"))
+        let whole = try #require(fileBytes("Tests/Fixtures/valkey-9.rdb"))
+        // One more string before the end, and no checksum.
+        let ending: [UInt8] = [0, 0, 1, 0x78, 0xFF, 0, 0, 0, 0, 0, 0, 0, 0]
+        let original = Array(whole.dropLast(9)) + ending
         try write(original, to: home + "/in.rdb")
         let partly = try Server.run(["import", home + "/in.rdb"], directory: home + "/other")
         #expect(partly.exit == .code(3))

@@ -35,6 +35,8 @@ private let doors: [String: [String]] = [
     // One side of a shard's records is other nodes.
     "store.peers": ["Cluster", "Durability", "Operations"],
     "store.logMark": ["RESP"], "store.heldTables": ["Streams"],
+    // Fields that expire have an event of their own, and change the figures without a write.
+    "store.expiresFields": ["RESP"], "figures.isMeasured": ["Store"],
 
     // A dump walks as a snapshot does.
     "snapshots.dump": ["RDB"],

@@ -1,8 +1,11 @@
 """Headless Chromium against a node: what pages do with EventSource and WebSocket, unchanged."""
 import asyncio
 import signal
+import statistics
+import subprocess
+import time
 
-from browser import ROOT, Browser
+from browser import ROOT, SHOTS, Browser
 from node import Node, name_of, report
 
 node = Node("--shards", "2")
@@ -160,6 +163,33 @@ async def chromium_shows_the_status_board_in_two_windows(browser):
     await ann.until("document.querySelectorAll('#board li').length === 1")
 
 
+async def chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser):
+    text = (ROOT / "docs" / "leaderboard.md").read_text().split("```html\n")[1].split("```")[0]
+    SHOTS.mkdir(parents=True, exist_ok=True)
+    (SHOTS / "leaderboard.html").write_text(text.replace("127.0.0.1:6660", node.address))
+    node.ask("POST", "/auth/game", {"secret": "open sesame"})
+    page = await browser.open((SHOTS / "leaderboard.html").as_uri())
+    await page.run("""
+        const list = document.querySelector('#top');
+        window.shown = {};
+        new MutationObserver(() => shown[list.firstChild?.textContent] = performance.timeOrigin + performance.now())
+            .observe(list, { childList: true });""")
+    took = []
+    with subprocess.Popen(["redis-cli", "-p", str(node.port)], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL,
+                          bufsize=0) as cli:
+        cli.stdin.write(b"AUTH game 'open sesame'\n")
+        for score in range(51):
+            began = time.time()
+            cli.stdin.write(b"ZADD leaderboard %d player%d\n" % (score, score))
+            # A question to the page would compete with the change.
+            await asyncio.sleep(0.02)
+            seen = f"shown['player{score}: {score}']"
+            await page.until(seen)
+            took.append(await page.run(seen) - began * 1000)
+    # The first change waits for the login.
+    print(f"leaderboard: from redis-cli into the page in {statistics.median(took[1:]):.1f} ms, at most {max(took[1:]):.1f}")
+
+
 async def main():
     browser = await Browser().start()
     try:
@@ -169,6 +199,7 @@ async def main():
                 chromium_hears_a_WebSocket_end_with_the_node,
                 chromium_watches_a_key_on_the_page_in_the_binary,
                 chromium_plays_the_demo_of_the_landing_page,
+                chromium_shows_each_change_of_the_leaderboard_in_the_docs,
                 chromium_shows_the_status_board_in_two_windows]:
             try:
                 await asyncio.wait_for(test(browser), 120)

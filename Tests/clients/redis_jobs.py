@@ -10,7 +10,7 @@ import redis
 
 from node import Node, name_of, report
 
-node = Node("--shards", "2")
+node = Node("--shards", "2", "--scripts", "everyone")
 URL = f"redis://{node.address}"
 LIMIT = 30
 
@@ -32,10 +32,8 @@ def redis_py_locks():
 
 
 def redis_py_caches_on_the_client():
-    from redis._parsers.resp3 import _RESP3Parser
     from redis.cache import CacheConfig
-    # The parser of hiredis does not know of this cache.
-    cached, other = client(protocol=3, cache_config=CacheConfig(), parser_class=_RESP3Parser), client()
+    cached, other = client(protocol=3, cache_config=CacheConfig()), client()
     other.set("cached", "1")
     assert cached.get("cached") == b"1" and cached.get("cached") == b"1"
     other.set("cached", "2")
@@ -115,7 +113,7 @@ def saq_runs_a_job():
     async def run():
         queue = Queue.from_url(URL + "/5")
         await queue.connect()
-        worker = Worker(queue, functions=[double])
+        worker = Worker(queue, functions=[("double", double)])
         task = asyncio.create_task(worker.start())
         assert await queue.apply("double", number=4, timeout=LIMIT) == 8
         await worker.stop()
@@ -221,6 +219,9 @@ if __name__ == "__main__":
             version = importlib.metadata.version(package)
         except importlib.metadata.PackageNotFoundError:
             print(f"skipped {name_of(job)}: no {package}")
+            continue
+        if package == "rq" and b"xadd" not in client().command_list():
+            print(f"skipped {name_of(job)}: it keeps results in streams, which the node does not have")
             continue
         try:
             job()

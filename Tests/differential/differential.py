@@ -5,12 +5,14 @@
 
 Prints each difference with the command that showed it and exits with 1 when there was one. What is known to
 differ, and why, stands in docs/differences-from-redis.md; `normal` below is the same list for a machine.
+Beside Redis 7.4 or later only what 7.0 lacks is compared. Beside 7.0 it fails if the node has a command that it never sends.
 """
 import random
 import socket
 import sys
 import time
 
+import more
 from scripts import SCRIPTS
 
 KEYS = [b"a", b"b", b"c", b"list", b"l2", b"num", b"f", b"{t}x", b"{t}y", b"gone"]
@@ -21,7 +23,7 @@ TOWNS = [b"Palermo", b"Catania", b"Agrigento", b"Rome", b"Sydney", b"Lagos", b"O
 POINTS = [(b"13.361389", b"38.115556"), (b"15.087269", b"37.502669"), (b"13.583333", b"37.316667"),
           (b"12.4964", b"41.9028"), (b"151.2093", b"-33.8688"), (b"3.3792", b"6.5244"), (b"135.5022", b"34.6937"),
           (b"-179.9", b"84.9"), (b"200", b"1"), (b"x", b"1")]
-MEMBERS = [b"%d" % n for n in range(-2, 12)] + [b"a", b"b", b"c", b"d", b"", b"m" * 70, b"\x00\xff", b"aa", b"ab"]
+MEMBERS = [b"%d" % n for n in range(-2, 12)] + [b"a", b"b", b"c", b"d", b"", b"m" * 70, b"\xff\x00", b"aa", b"ab"]
 SCORES = [b"0", b"1", b"1", b"2", b"3", b"-1", b"1.5", b"2.25", b"inf", b"-inf", b"+inf", b"1e3", b"abc", b"nan", b"",
           b"-0", b"0.1", b"1e300", b"12345678901234567890"]
 SCORE_ENDS = SCORES + [b"(1", b"(2", b"(inf", b"(-1", b"-inf", b"+inf", b"+inf", b"(abc"]
@@ -128,10 +130,10 @@ def collections(r):
         lambda: [r.choice([b"ZRANGEBYLEX", b"ZREVRANGEBYLEX"]), b"lex", name(), name()] + options([limit], 1),
         lambda: [b"ZRANGE", b"lex", name(), name(), b"BYLEX"] + options([b"REV", limit, scores], 2),
         lambda: [b"ZLEXCOUNT", b"lex", name(), name()], lambda: [b"ZREMRANGEBYLEX", b"lex", name(), name()],
-        lambda: [r.choice([b"BLPOP", b"BRPOP"]), r.choice([b"list", b"l2", b"a"]), r.choice([b"0.01", b"-1", b"x"])],
-        lambda: [r.choice([b"BZPOPMIN", b"BZPOPMAX"]), z(), z(), r.choice([b"0.01", b"-1", b"x"])],
-        lambda: [b"BLMOVE", r.choice([b"list", b"l2"]), r.choice([b"list", b"l2"]), b"LEFT", b"RIGHT", b"0.01"],
-        lambda: [b"BZMPOP", r.choice([b"0.01", b"x"])] + counted(z) + [r.choice([b"MIN", b"max", b"X"])],
+        lambda: [r.choice([b"BLPOP", b"BRPOP"]), r.choice([b"list", b"l2", b"a"]), r.choice([b"0.002", b"-1", b"x"])],
+        lambda: [r.choice([b"BZPOPMIN", b"BZPOPMAX"]), z(), z(), r.choice([b"0.002", b"-1", b"x"])],
+        lambda: [b"BLMOVE", r.choice([b"list", b"l2"]), r.choice([b"list", b"l2"]), b"LEFT", b"RIGHT", b"0.002"],
+        lambda: [b"BZMPOP", r.choice([b"0.002", b"x"])] + counted(z) + [r.choice([b"MIN", b"max", b"X"])],
         lambda: [r.choice([b"TYPE", b"DEL"]), r.choice(HASHES + SETS + RANKINGS)],
         lambda: [b"OBJECT", b"ENCODING", r.choice(HASHES + SETS + RANKINGS)],
         lambda: [b"COPY", r.choice(KEYS), r.choice(HASHES + SETS + RANKINGS), b"REPLACE"],
@@ -340,6 +342,10 @@ class Connection:
             out.append(b"$%d\r\n%s\r\n" % (len(word), word))
         self.socket.sendall(b"".join(out))
 
+    def ask(self, words):
+        self.send(words)
+        return self.reply()
+
     def line(self):
         while b"\r\n" not in self.bytes:
             self.more()
@@ -376,22 +382,33 @@ BY_CHANCE = (b"HRANDFIELD", b"SRANDMEMBER", b"ZRANDMEMBER")
 
 # What a script may not do, or does to itself.
 SESSION = (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"UNWATCH", b"HELLO", b"CLIENT", b"SELECT", b"CLUSTER", b"OBJECT",
-           b"CONFIG", b"COMMAND", b"HSCAN", b"SSCAN", b"ZSCAN", b"SCAN")
+           b"CONFIG", b"COMMAND", b"HSCAN", b"SSCAN", b"ZSCAN", b"SCAN", b"DUMP")
+IN_SCRIPT = [b"EVAL", b"return redis.pcall(unpack(ARGV))", b"0"]
+
+
+def without_minus_zero(reply):
+    """Redis keeps the sign of a score of zero in large sorted sets only."""
+    return list(map(without_minus_zero, reply)) if isinstance(reply, list) else b"0" if reply == b"-0" else reply
 
 
 def normal(words, reply):
     """What of a reply has to be the same."""
-    if words[0] == b"EVAL":
+    if words[:2] == IN_SCRIPT[:2]:
         words = words[3:]
     name = words[0].upper()
     if reply == (b"+", b"QUEUED"):
         return reply
+    if name.startswith((b"Z", b"BZ")):
+        reply = without_minus_zero(reply)
+    # PFCOUNT in a transaction writes nothing here, so a HyperLogLog's head may lack its last estimate.
+    if isinstance(reply, bytes) and reply.startswith(b"HYLL"):
+        return reply[:8] + reply[16:]
     if name in UNORDERED and isinstance(reply, list):
         return sorted(reply)
     if name == b"HGETALL" and isinstance(reply, list):
         return sorted(zip(reply[::2], reply[1::2]))
     if name in (b"HSCAN", b"SSCAN", b"ZSCAN") and isinstance(reply, list):
-        step = 1 if name == b"SSCAN" else 2
+        step = 1 if name == b"SSCAN" or b"NOVALUES" in words else 2
         return (reply[0], sorted(zip(*(reply[1][at::step] for at in range(step)))))
     if name in BY_CHANCE and not isinstance(reply, tuple):
         return len(reply) if isinstance(reply, list) else reply is None
@@ -408,6 +425,12 @@ def normal(words, reply):
     # Elements that weigh the same come in any order, and so a limit may choose others.
     if name in (b"SORT", b"SORT_RO") and b"BY" in [word.upper() for word in words] and isinstance(reply, list):
         return len(reply)
+    # Two towns may stand on one point.
+    if name == b"GEOSEARCH" and b"COUNT" in words and isinstance(reply, list):
+        return len(reply)
+    # Each server restores the payload of the other, and later commands compare the values.
+    if name == b"DUMP" and isinstance(reply, bytes):
+        return "payload"
     if name == b"CLUSTER":
         return "any"
     if name in (b"TTL", b"EXPIRETIME") and isinstance(reply, tuple) and int(reply[1]) > 0:
@@ -431,7 +454,44 @@ def same(words, one, other):
         # Only a walk that ends at once has to be the same.
         if one[0] != b"0" or other[0] != b"0":
             return True
-    return normal(words, one) == normal(words, other) or close(one, other)
+    # A command with two mistakes may be refused for its empty key.
+    if other == (b"-", b"ERR a key is 1 to 1024 bytes") and b"" in words and one[0] == b"-":
+        return True
+    if normal(words, one) == normal(words, other):
+        return True
+    if not (words[3] if words[:2] == IN_SCRIPT[:2] else words[0]).endswith((b"TTL", b"EXPIRETIME")):
+        return False
+    if isinstance(one, list) and isinstance(other, list):
+        return len(one) == len(other) and all(a == b or close(a, b) for a, b in zip(one, other))
+    return close(one, other)
+
+
+def draw(r):
+    return more.scripts(r, KEYS) if r.random() < 0.04 else r.choice([collections, collections, command, values])(r)
+
+
+def converse(ports):
+    """Holds the conversations with both servers; answers how many replies differ."""
+    different = 0
+    for conversation in more.CONVERSATIONS:
+        both = [Connection(port) for port in ports]
+        for line in conversation.split("; "):
+            one, other = (server.ask(line.encode().split()) for server in both)
+            if one != other:
+                different += 1
+                print(f"{line}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}")
+        for server in both:
+            server.socket.close()
+    return different
+
+
+def unknown(ours):
+    """The node's commands that no run sends."""
+    r = random.Random(0)
+    # FLUSHDB is drawn too seldom for a sample.
+    known = {draw(r)[0] for _ in range(20_000)} | {b"FLUSHDB", *more.FIELD_COMMANDS}
+    known |= {line.split()[0].encode() for one in more.CONVERSATIONS for line in one.split("; ")}
+    return {name.upper() for name in ours.ask([b"COMMAND", b"LIST"]) if b"|" not in name} - known
 
 
 def main():
@@ -443,7 +503,12 @@ def main():
         one.send([b"FLUSHALL"])
         one.reply()
     different, shown, multi = 0, 0, []
-    for text in SCRIPTS:
+    has_fields = redis.ask([b"COMMAND", b"INFO", b"hexpire"]) != [None]
+    if not has_fields:
+        if names := unknown(ours):
+            sys.exit(f"these commands are never compared: {names}")
+        different += converse(list(map(int, sys.argv[1:3])))
+    for text in [] if has_fields else SCRIPTS:
         replies = []
         for one in (redis, ours):
             one.send([b"EVAL", text.encode(), b"0"])
@@ -455,9 +520,9 @@ def main():
         one.send([b"FLUSHALL"])
         one.reply()
     for number in range(count):
-        words = r.choice([collections, collections, command, values])(r)
+        words = more.fields(r) if has_fields else draw(r)
         if r.random() < 0.05 and words[0].upper() not in SESSION:
-            words = [b"EVAL", b"return redis.pcall(unpack(ARGV))", b"0"] + words
+            words = IN_SCRIPT + words
         redis.send(words)
         ours.send(words)
         one = redis.reply()
@@ -468,6 +533,9 @@ def main():
             print(f"   queued: {multi[-20:]!r:.2000}")
             sys.exit(1)
         name = words[0].upper()
+        if name == b"DUMP" and isinstance(one, bytes) and isinstance(other, bytes):
+            words = [b"RESTORE", words[1], b"0"]
+            one, other = redis.ask(words + [other, b"REPLACE"]), ours.ask(words + [one, b"REPLACE"])
         if name == b"EXEC" and isinstance(one, list) and isinstance(other, list):
             fine = len(one) == len(other) == len(multi) and all(map(same, multi, one, other))
             if not fine:

@@ -19,10 +19,13 @@ public enum RDBValue: Equatable, Sendable {
     case string([UInt8])
     case list([[UInt8]])
     case set([[UInt8]])
-    /// Each field, and behind it its value.
-    case hash([[UInt8]])
+    /// Each field, and behind it its value. If any field expires, `endsMs` has the time for each; 0 is never.
+    case hash([[UInt8]], endsMs: [Int64] = [])
     case sortedSet([RDBScored])
 }
+
+/// Whose form is written. The two differ in hashes whose fields expire, and neither reads the other's.
+public enum RDBDialect: Sendable { case redis, valkey }
 
 /// A member of a sorted set.
 public struct RDBScored: Equatable, Sendable {
@@ -62,6 +65,8 @@ public struct RDBLimits: Sendable {
 
     /// A list of a million empty strings is not nothing.
     static let elementCostBytes = 8
+    /// All libraries of functions together.
+    public static let librariesBytesMax = 16 << 20
 }
 
 /// What a reader met so far.
@@ -71,11 +76,11 @@ public struct RDBTotals: Equatable, Sendable {
     public var sets = 0
     public var hashes = 0
     public var sortedSets = 0
+    public var functions = 0
     /// Passed over because this store has no such type.
     public var otherHashes = 0
     public var streams = 0
     public var modules = 0
-    public var functions = 0
     /// Passed over because they are longer than the limits.
     public var longValues = 0
     public var longKeys = 0
@@ -92,10 +97,9 @@ public struct RDBTotals: Equatable, Sendable {
 
     private var passed: [(count: Int, one: String, many: String)] {
         [
-            (otherHashes, "hash whose fields expire", "hashes whose fields expire"),
+            (otherHashes, "hash in the form of Redis 2.4", "hashes in the form of Redis 2.4"),
             (streams, "stream", "streams"),
             (modules, "module's value", "modules' values"),
-            (functions, "function library", "function libraries"),
             (longValues, "value that is too long", "values that are too long"),
             (longKeys, "key that is too long", "keys that are too long"),
             (emptyKeys, "empty key", "empty keys"), (emptyLists, "empty list", "empty lists"),
@@ -120,10 +124,16 @@ enum RDBFormat {
     static let valkeyVersions = 80...81
     /// Redis 7.4 and 8 write 12; what it adds to 11 is known here.
     static let versionReadMax = 12
-    /// Redis 7.0 reads no more than 10, and nothing that is written here needs more.
+    /// Redis 7.0 reads no more than 10, and only a hash whose fields expire needs more. Redis 7.4 takes
+    /// one in a file of any version.
     static let versionWritten = 10
     /// Files before version 5 end without a checksum.
     static let versionWithChecksum = 5
+    /// The nine bytes with which a file of this version begins.
+    static func header(_ version: Int) -> [UInt8] {
+        let name = valkeyVersions.contains(version) ? valkeyMagic : magic
+        return name + String(10_000 + version).utf8.suffix(headerCount - name.count)
+    }
     static let headerCount = 9
     static let checksumCount = 8
 
@@ -148,6 +158,8 @@ enum RDBFormat {
         static let set: UInt8 = 2
         static let hash: UInt8 = 4
         static let sortedSet: UInt8 = 5
+        static let expiringHash: UInt8 = 24
+        static let expiringHashOfValkey: UInt8 = 22
     }
 
     /// How a node of a quicklist holds its elements.

@@ -27,6 +27,12 @@ enum RDBPart {
     /// Says how the node that follows holds its elements.
     case container
     case node
+    /// When a field expires: as a length, which counts from the hash's `earliestEnd`, and as eight bytes.
+    case earliestEnd
+    case fieldEnd
+    case binaryFieldEnd
+    /// The text of a library of functions.
+    case library
 
     // What the rest of the file is read by.
 
@@ -42,7 +48,9 @@ enum RDBItem {
     case none
     case string, list
     case set, hash, sortedSet
-    /// A hash in a form that is passed over: its fields expire one by one, or it is of before 2012.
+    /// A hash whose elements are a field, its value and its end, in turn.
+    case packedExpiringHash
+    /// A hash in a form of before 2012, which is passed over.
     case otherHash
     case stream, module, function
 }
@@ -54,11 +62,11 @@ extension RDBPart {
     ) -> (item: RDBItem, parts: [RDBPart])? {
         switch code {
         // From here on the two have given the same numbers to types of their own.
-        case 22 where ofValkey: (.otherHash, [.key, .times([.string, .string, .bytes(8)])])
+        case 22 where ofValkey: (.hash, [.key, .times([.element, .element, .binaryFieldEnd])])
         case 23...25 where ofValkey: nil
 
         case RDBFormat.Opcode.slotInfo: (.none, [.length, .length, .length])
-        case RDBFormat.Opcode.function2: (.function, [.string])
+        case RDBFormat.Opcode.function2: (.function, [.library])
         case RDBFormat.Opcode.moduleAux: (.none, [.length, .length, .length, .module])
         case RDBFormat.Opcode.idle: (.none, [.length])
         case RDBFormat.Opcode.frequency: (.none, [.bytes(1)])
@@ -91,10 +99,10 @@ extension RDBPart {
         case 19: (.stream, [.key] + stream(version: 2))
         case 21: (.stream, [.key] + stream(version: 3))
         // Hashes whose fields expire; 22 and 23 are those of a release candidate.
-        case 22: (.otherHash, [.key, .times([.length, .string, .string])])
-        case 23: (.otherHash, [.key, .string])
-        case 24: (.otherHash, [.key, .bytes(8), .times([.length, .string, .string])])
-        case 25: (.otherHash, [.key, .bytes(8), .string])
+        case 22: (.hash, [.key, .times([.fieldEnd, .element, .element])])
+        case 23: (.packedExpiringHash, [.key, .listpack])
+        case 24: (.hash, [.key, .earliestEnd, .times([.fieldEnd, .element, .element])])
+        case 25: (.packedExpiringHash, [.key, .bytes(8), .listpack])
         default: nil
         }
     }

@@ -3,14 +3,33 @@
 public enum RDBPayload {
     private static let footerCount = 10
 
-    public static func make(_ value: RDBValue) -> [UInt8] {
-        var writer = RDBWriter(at: 0)
+    public static func make(_ value: RDBValue, dialect: RDBDialect = .redis) -> [UInt8] {
+        var writer = RDBWriter(at: 0, dialect: dialect)
         _ = writer.drain()
         writer.write(RDBEntry(database: 0, key: [], value: value))
         var payload = writer.drain()
         // An empty key is one byte, behind the type.
         payload.remove(at: 1)
-        payload.append(UInt8(RDBFormat.versionWritten))
+        let version =
+            switch payload[0] {
+            case RDBFormat.Kind.expiringHash: RDBFormat.versionReadMax
+            case RDBFormat.Kind.expiringHashOfValkey: RDBFormat.valkeyVersions.lowerBound
+            default: RDBFormat.versionWritten
+            }
+        return sealed(payload, version: version)
+    }
+
+    /// Libraries of functions, as FUNCTION DUMP gives them.
+    public static func make(libraries: [[UInt8]]) -> [UInt8] {
+        var writer = RDBWriter(at: 0, compresses: false)
+        _ = writer.drain()
+        for text in libraries { writer.library(text) }
+        return sealed(writer.drain(), version: RDBFormat.versionWritten)
+    }
+
+    private static func sealed(_ body: consuming [UInt8], version: Int) -> [UInt8] {
+        var payload = body
+        payload.append(UInt8(version))
         payload.append(0)
         var sum = CRC64()
         unsafe payload.withUnsafeBytes { unsafe sum.update($0) }
@@ -30,25 +49,41 @@ public enum RDBPayload {
         _ payload: UnsafeRawBufferPointer, _ limits: RDBLimits
     ) throws(Refusal) -> RDBValue {
         guard payload.count > footerCount else { throw .footer }
+        var reader = try unsafe reader(of: payload, key: [1, 0x6B], limits)
+        guard case .entry(let entry) = reader.next(), case .end = reader.next()
+        else { throw .content }
+        return entry.value
+    }
+
+    public static func readLibraries(_ payload: UnsafeRawBufferPointer) throws(Refusal) -> [[UInt8]]
+    {
+        guard payload.count >= footerCount else { throw .footer }
+        var reader = try unsafe reader(
+            of: payload, key: [], RDBLimits(valueBytesMax: 0, keyBytesMax: 0))
+        guard case .end = reader.next(), reader.totals.passedOver == 0 else { throw .content }
+        return reader.libraries
+    }
+
+    /// A reader of a file that has this payload alone, with `key` behind its first byte.
+    private static func reader(
+        of payload: UnsafeRawBufferPointer, key: [UInt8], _ limits: RDBLimits
+    ) throws(Refusal) -> RDBReader {
         let end = payload.count - footerCount
         let version = unsafe Int(payload[end]) | Int(payload[end + 1]) << 8
         var sum = CRC64()
         unsafe sum.update(UnsafeRawBufferPointer(rebasing: payload[..<(end + 2)]))
         let said = unsafe payload.loadUnaligned(fromByteOffset: end + 2, as: UInt64.self)
-        guard version <= RDBFormat.versionReadMax, said == sum.value || said == 0
+        guard version <= RDBFormat.versionReadMax || RDBFormat.valkeyVersions.contains(version),
+            said == sum.value || said == 0
         else { throw .footer }
-        // A file of this one value.
-        var file = RDBFormat.magic
-        for place in [1000, 100, 10, 1] { file.append(UInt8(0x30 + version / place % 10)) }
-        unsafe file.append(payload[0])
-        file += [1, 0x6B]
-        unsafe file.append(contentsOf: payload[1..<end])
+        var file = RDBFormat.header(version)
+        unsafe file.append(contentsOf: payload[..<min(1, end)])
+        file += key
+        unsafe file.append(contentsOf: payload[min(1, end)..<end])
         file.append(RDBFormat.Opcode.end)
         file += [UInt8](repeating: 0, count: RDBFormat.checksumCount)
         var reader = RDBReader(limits: limits)
         reader.feed(file)
-        guard case .entry(let entry) = reader.next(), case .end = reader.next()
-        else { throw .content }
-        return entry.value
+        return reader
     }
 }

@@ -30,6 +30,9 @@ public struct RDBReader {
     public private(set) var writtenBy: String?
     /// The version of the format.
     public private(set) var version = 0
+    /// The texts of the libraries of functions.
+    public private(set) var libraries: [[UInt8]] = []
+    private var librariesBytes = 0
 
     /// Whether it is a file of Valkey 9 or later.
     private var isOfValkey = false
@@ -62,6 +65,9 @@ public struct RDBReader {
     private var elements: [[UInt8]] = []
     /// Of a sorted set whose scores stand beside its members, and not among them.
     private var scores: [Double] = []
+    private var endsMs: [Int64] = []
+    /// What a `fieldEnd` of 1 stands for.
+    private var earliestEndMs: UInt64 = 1
     private var listBytes = 0
     private var fate = Fate.kept
 
@@ -248,10 +254,7 @@ public struct RDBReader {
 
     private mutating func endItem() throws(RDBDamage) -> RDBEntry? {
         switch item {
-        case .none: return nil
-        case .function:
-            totals.functions += 1
-            return nil
+        case .none, .function: return nil
         default: break
         }
         defer {
@@ -259,6 +262,8 @@ public struct RDBReader {
             text = []
             elements = []
             scores = []
+            endsMs = []
+            earliestEndMs = 1
             listBytes = 0
             fate = .kept
         }
@@ -287,12 +292,16 @@ public struct RDBReader {
         case .set:
             totals.sets += 1
             value = .set(elements)
-        case .hash:
+        case .hash, .packedExpiringHash:
+            if item == .packedExpiringHash { try separateEnds() }
             totals.hashes += 1
             guard elements.count % 2 == 0 else {
                 throw RDBDamage(offset, "a hash ends with a field that has no value")
             }
-            value = .hash(elements)
+            guard endsMs.allSatisfy({ $0 >= 0 }) else {
+                throw RDBDamage(offset, "a field expires before 1970")
+            }
+            value = .hash(elements, endsMs: endsMs.contains { $0 != 0 } ? endsMs : [])
         case .sortedSet:
             totals.sortedSets += 1
             value = .sortedSet(try scored())
@@ -301,6 +310,17 @@ public struct RDBReader {
             value = .string(text)
         }
         return RDBEntry(database: database, key: key, value: value, expiresAtMs: expiresAtMs)
+    }
+
+    private mutating func separateEnds() throws(RDBDamage) {
+        let all = elements
+        elements = []
+        for place in stride(from: 0, to: all.count, by: 3) {
+            guard place + 2 < all.count, let endMs = RDBWriter.number(all[place + 2], digitsMax: 19)
+            else { throw RDBDamage(offset, "a field does not say when it expires") }
+            elements += all[place...(place + 1)]
+            endsMs.append(endMs)
+        }
     }
 
     private func scored() throws(RDBDamage) -> [RDBScored] {
@@ -360,6 +380,21 @@ public struct RDBReader {
             guard let bits = takeWord(8) else { return false }
             if fate == .kept { scores.append(Double(bitPattern: bits)) }
             return true
+        case .earliestEnd:
+            guard let bits = takeWord(8) else { return false }
+            earliestEndMs = bits
+            return true
+        case .fieldEnd:
+            guard let since = try takeLength() else { return false }
+            let endMs = since == 0 ? 0 : Int64(bitPattern: earliestEndMs &+ since &- 1)
+            if fate == .kept { endsMs.append(endMs) }
+            return true
+        case .binaryFieldEnd:
+            guard let bits = takeWord(8) else { return false }
+            // Here -1 is never, and 0 is long ago.
+            if fate == .kept { endsMs.append(bits == .max ? 0 : Int64(bitPattern: max(1, bits))) }
+            return true
+        case .library: return try readLibrary()
         case .database:
             guard let number = try takeLength() else { return false }
             database = number
@@ -445,6 +480,19 @@ public struct RDBReader {
         guard let name = try takeString(max: limits.keyBytesMax) else { return false }
         key = name.bytes ?? []
         if name.bytes == nil { fail(.keyTooLong) } else if key.isEmpty { fail(.keyEmpty) }
+        return true
+    }
+
+    private mutating func readLibrary() throws(RDBDamage) -> Bool {
+        let room = RDBLimits.librariesBytesMax - librariesBytes
+        guard let text = try takeString(max: max(0, room)) else { return false }
+        guard let bytes = text.bytes, room > 0 else {
+            totals.longValues += 1
+            return true
+        }
+        totals.functions += 1
+        librariesBytes += max(bytes.count, RDBLimits.elementCostBytes)
+        libraries.append(bytes)
         return true
     }
 

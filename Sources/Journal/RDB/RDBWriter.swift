@@ -15,6 +15,10 @@ public struct RDBWriter {
     private var bytes: [UInt8] = []
     private var checksum = CRC64()
     private let compresses: Bool
+    private let dialect: RDBDialect
+
+    /// Of the hash being written; 0: none of its fields expires.
+    private var earliestEndMs: Int64 = 0
 
     /// The list being gathered: its finished nodes, and the elements of the one that is filled.
     private var nodes: [UInt8] = []
@@ -29,12 +33,11 @@ public struct RDBWriter {
 
     /// `compresses` is Redis' rdbcompression: strings and list nodes in LZF where that is
     /// shorter.
-    public init(at seconds: Int64, compresses: Bool = true) {
+    public init(at seconds: Int64, compresses: Bool = true, dialect: RDBDialect = .redis) {
         self.compresses = compresses
-        bytes.append(contentsOf: RDBFormat.magic)
-        for place in [1000, 100, 10, 1] {
-            bytes.append(UInt8(0x30 + RDBFormat.versionWritten / place % 10))
-        }
+        self.dialect = dialect
+        bytes = RDBFormat.header(
+            dialect == .valkey ? RDBFormat.valkeyVersions.lowerBound : RDBFormat.versionWritten)
         // Tools read these; a server only logs them. The version is that of the format's server.
         aux("redis-ver", "7.0.0")
         aux("redis-bits", "64")
@@ -78,9 +81,16 @@ public struct RDBWriter {
         case .set(let members):
             begin(.set, entry.key, members.count, expiresAtMs: entry.expiresAtMs)
             for member in members { text(member) }
-        case .hash(let parts):
-            begin(.hash, entry.key, parts.count / 2, expiresAtMs: entry.expiresAtMs)
-            for part in parts { text(part) }
+        case .hash(let parts, let endsMs):
+            let earliest = endsMs.lazy.filter { $0 != 0 }.min() ?? 0
+            begin(
+                .hash, entry.key, parts.count / 2, expiresAtMs: entry.expiresAtMs,
+                earliestEndMs: earliest)
+            for place in 0..<parts.count / 2 {
+                field(
+                    parts[2 * place], parts[2 * place + 1], endMs: earliest == 0 ? 0 : endsMs[place]
+                )
+            }
         case .sortedSet(let members):
             begin(.sortedSet, entry.key, members.count, expiresAtMs: entry.expiresAtMs)
             for one in members {
@@ -97,16 +107,38 @@ public struct RDBWriter {
     /// Begins a collection. Its members follow: of a set a text each, of a hash the field and its
     /// value, of a sorted set the member and its score.
     public mutating func begin(
-        _ kind: Collection, _ key: [UInt8], _ count: Int, expiresAtMs: Int64?
+        _ kind: Collection, _ key: [UInt8], _ count: Int, expiresAtMs: Int64?,
+        earliestEndMs: Int64 = 0
     ) {
+        self.earliestEndMs = earliestEndMs
         expiry(expiresAtMs)
         switch kind {
+        case .hash where earliestEndMs != 0:
+            bytes.append(
+                dialect == .valkey
+                    ? RDBFormat.Kind.expiringHashOfValkey : RDBFormat.Kind.expiringHash)
         case .hash: bytes.append(RDBFormat.Kind.hash)
         case .set: bytes.append(RDBFormat.Kind.set)
         case .sortedSet: bytes.append(RDBFormat.Kind.sortedSet)
         }
         string(key)
+        if earliestEndMs != 0, dialect == .redis { word(UInt64(earliestEndMs), 8) }
         length(UInt64(count))
+    }
+
+    public mutating func field(_ name: [UInt8], _ value: [UInt8], endMs: Int64) {
+        if earliestEndMs != 0, dialect == .redis {
+            length(endMs == 0 ? 0 : UInt64(endMs - earliestEndMs) + 1)
+        }
+        string(name)
+        string(value)
+        if earliestEndMs != 0, dialect == .valkey { word(endMs == 0 ? .max : UInt64(endMs), 8) }
+    }
+
+    /// The text of a library of functions.
+    public mutating func library(_ text: [UInt8]) {
+        bytes.append(RDBFormat.Opcode.function2)
+        string(text)
     }
 
     public mutating func text(_ text: [UInt8]) { string(text) }

@@ -5,6 +5,9 @@ extension Members {
     /// Stops the process when counts, order or pages disagree.
     func audit() {
         invariant(count > 0, "a collection without members was kept")
+        var earliest: Int64 = 0
+        if kind == .hash { each(0..<count) { earliest = earlierEnd(earliest, $0.endMs) } }
+        invariant(earliest == earliestEndMs, "a hash names another end than its earliest")
         guard isPaged else {
             var at = Members.flatHeadBytes
             var seen = 0
@@ -44,6 +47,11 @@ extension MemberTree {
             for place in 0..<children(page) {
                 let count = audit(self.page(page, place), levels - 1, &last, &pagesSeen, &bytesSeen)
                 invariant(count == self.count(page, place), "a page's members are miscounted")
+                invariant(
+                    !hasEnds
+                        || endMs(page, place)
+                            == earliestEnd(in: self.page(page, place), levels - 1),
+                    "a page names another end than its earliest")
                 sum += count
             }
             return sum

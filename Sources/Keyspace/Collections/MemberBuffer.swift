@@ -99,6 +99,7 @@ public struct MemberBuffer: ~Copyable {
             return unsafe put(encoded: member)
         }
         reserve(bytes + member.count)
+        if new.endMs(ofMember: 0) != 0 { ground.put8(0, ground.u8(0) | Members.endsMark) }
         if let old, kind != .sortedSet {
             ground.move(old.end, to: old.at + member.count, bytes - old.end)
             unsafe ground.put(old.at, member)
@@ -121,12 +122,14 @@ public struct MemberBuffer: ~Copyable {
     /// The same from a member's parts.
     @discardableResult
     public mutating func put(
-        _ name: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer? = nil, score: Double = 0
+        _ name: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer? = nil, score: Double = 0,
+        endMs: Int64 = 0
     ) -> Bool {
         let most = unsafe MemberEdits.bytesMax(name: name.count, value: value?.count ?? 0)
         return unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) { room in
             var end = unsafe MemberForm.write(name, room, at: 0)
             if kind == .hash, let value = unsafe value {
+                end = unsafe MemberForm.write(endMs: endMs, room, at: end)
                 end = unsafe MemberForm.write(value, room, at: end)
             } else if kind == .sortedSet {
                 end = unsafe MemberForm.write(score, room, at: end)

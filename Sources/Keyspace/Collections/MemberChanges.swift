@@ -33,6 +33,7 @@ extension Keyspace {
                 .deleted, tombstone, version: head.version, stamp: head.stamp)
             return Reply(.deleted, tombstone, position: position)
         }
+        if head.kind == .hash { awaitFields(of: made.ref, command.key.hash) }
         let record = records[made.ref]
         let position = note(.updated, record, version: head.version, stamp: head.stamp)
         if let base {
@@ -70,12 +71,13 @@ extension Keyspace {
         let made = unsafe change(edits, head, incoming.key, over: ref, live)
         guard made.ref != 0, made.edited == edits.count else { return .outOfMemory }
         guard !made.isEmpty else { return .changed }
+        if head.kind == .hash { awaitFields(of: made.ref, incoming.key.hash) }
         note(.updated, records[made.ref], version: head.version, stamp: head.stamp, logged: false)
         return .taken
     }
 
     /// What became of a collection.
-    private struct Made {
+    struct Made {
         /// 0: there was no memory, or nothing to change.
         var ref: Ref
         /// It has no member left, and the record is what it was before or less.
@@ -84,7 +86,7 @@ extension Keyspace {
         var edited: Int
     }
 
-    private mutating func change(
+    mutating func change(
         _ edits: UnsafeRawBufferPointer, _ head: Record.Head, _ key: Key, over ref: Ref,
         _ live: Record?
     ) -> Made {
@@ -114,7 +116,9 @@ extension Keyspace {
         _ edits: UnsafeRawBufferPointer, _ head: Record.Head, _ key: Key, _ first: Ref
     ) -> Made {
         var ref = first
-        guard makeRoom(edits.count, in: head.table, sparing: ref)
+        // Members can be removed at the memory limit, too. What needs more pages asks for them.
+        let removes = unsafe edits.first == UInt8(MemberEdits.remove)
+        guard removes || makeRoom(edits.count, in: head.table, sparing: ref)
         else { return Made(ref: 0, edited: 0) }
         var place = 0
         var edited = 0

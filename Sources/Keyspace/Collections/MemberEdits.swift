@@ -37,9 +37,12 @@ public struct MemberEdits {
         bytesCount = unsafe MemberForm.write(name, room, at: bytesCount)
     }
 
-    /// Gives a field of a hash a value.
-    public mutating func put(_ name: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer) {
+    /// Gives a field of a hash a value, and the time at which it expires.
+    public mutating func put(
+        _ name: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer, endMs: Int64 = 0
+    ) {
         unsafe put(name)
+        bytesCount = unsafe MemberForm.write(endMs: endMs, room, at: bytesCount)
         bytesCount = unsafe MemberForm.write(value, room, at: bytesCount)
     }
 

@@ -10,6 +10,8 @@ public struct Member {
     public let value: UnsafeRawBufferPointer
     /// In a sorted set.
     public let score: Double
+    /// When a hash's field expires, in milliseconds since 1970; 0 is never.
+    public var endMs: Int64 = 0
 }
 
 /// How members lie side by side, in a small collection as in a page of a large one.
@@ -24,7 +26,7 @@ public struct Member {
 /// far member    255 · u32 page · u32 bytes: it is long, and lies in pages of its own
 /// ```
 ///
-/// A value may begin with 242 and an i64, which is reserved for the end of a single field.
+/// A value may begin with 242 and an i64: the time at which its field expires.
 @safe
 struct MemberForm {
     let ground: Ground
@@ -179,7 +181,8 @@ struct MemberForm {
         case .hash:
             let value = text(next)
             return unsafe Member(
-                name: bytes, value: ground.bytes(value.at, value.count), score: 0)
+                name: bytes, value: ground.bytes(value.at, value.count), score: 0,
+                endMs: endMs(next))
         case .sortedSet:
             return unsafe Member(name: bytes, value: nothing, score: score(next))
         default: return unsafe Member(name: bytes, value: nothing, score: 0)
@@ -191,6 +194,31 @@ struct MemberForm {
     func score(ofMember at: Int) -> Double {
         let name = text(near(at))
         return score(name.at + name.count)
+    }
+
+    // MARK: Ends
+
+    @inline(__always)
+    private func endMs(_ valueAt: Int) -> Int64 {
+        ground.u8(valueAt) == MemberForm.endMark ? Int64(bitPattern: ground.u64(valueAt + 1)) : 0
+    }
+
+    @inline(__always)
+    func endMs(ofMember at: Int) -> Int64 {
+        guard kind == .hash else { return 0 }
+        let name = text(near(at))
+        return endMs(name.at + name.count)
+    }
+
+    /// Writes what stands before a field's value, and answers where the value begins.
+    @inline(__always)
+    static func write(endMs: Int64, _ room: UnsafeMutableRawBufferPointer, at start: Int) -> Int {
+        guard endMs != 0 else { return start }
+        invariant(start + 9 <= room.count, "a field's end was written beyond its room")
+        let ground = unsafe Ground(room.baseAddress.unsafelyUnwrapped)
+        ground.put8(start, endMark)
+        ground.put64(start + 1, UInt64(bitPattern: endMs))
+        return start + 9
     }
 
     // MARK: Scores

@@ -3,13 +3,13 @@ import Invariant
 /// The pages of a large collection: 2 KiB each, numbered from 1, in one piece of memory behind a head.
 ///
 /// ```
-///  0  u8   kind, and 128: the collection has pages
+///  0  u8   kind, and 128: the collection has pages, and 64: fields have ends
 ///  1  u8   form of the pages, 1
 ///  4  u32  members
 ///  8  u64  seed of the members' hashes
 /// 16  u32  pages used so far, u32 of these free again
 /// 24  u32  root of the tree by hash, u32 levels above its leaves
-/// 32  u32  root of the tree by score, u32 levels
+/// 32  u32  root of the tree by score, u32 levels; of a hash: i64, the earliest end of a field
 /// 40  u64  bytes of all members
 /// 48  u32 × 68  the first free run of pages, by length
 /// ```
@@ -26,6 +26,7 @@ struct MemberPages {
     static let freeAt = 20
     static let hashedAt = 24
     static let orderedAt = 32
+    static let earliestEndAt = 32
     static let bytesAt = 40
     private static let listsAt = 48
 

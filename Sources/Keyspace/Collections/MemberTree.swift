@@ -108,7 +108,7 @@ struct MemberTree {
     private func setChildren(_ inner: Int, _ count: Int) {
         ground.put16(MemberPages.offset(inner), count)
     }
-    @inline(__always) private func child(_ inner: Int, _ place: Int) -> Int {
+    @inline(__always) func child(_ inner: Int, _ place: Int) -> Int {
         MemberPages.offset(inner) + MemberTree.childrenAt + place * MemberTree.childBytes
     }
     @inline(__always) func page(_ inner: Int, _ place: Int) -> Int {
@@ -294,6 +294,7 @@ struct MemberTree {
             (count - place - 1) * MemberTree.childBytes)
         putChild(parent, place + 1, part.key, part.prefix, new, part.count)
         setChildren(parent, count + 1)
+        for half in place...(place + 1) { renewEnd(parent, half, levelsBelow: way.depth - level) }
     }
 
     /// Half of the children go to another page; of a page that grows at its end, only the last.
@@ -409,6 +410,7 @@ struct MemberTree {
     func remove(_ way: Way, at: Int, bytes: Int) {
         resize(way.leaf, at, from: bytes, to: 0)
         count(-1, way)
+        if hasEnds { renewEnds(way) }
         settle(way)
     }
 
@@ -447,6 +449,7 @@ struct MemberTree {
             let moved = count(ofLeaf: other)
             setCount(one, count(ofLeaf: one) + moved)
             add(moved, parent, left)
+            renewEnd(parent, left, levelsBelow: 0)
             drop(other, parent, left + 1)
             return true
         }
@@ -476,8 +479,9 @@ struct MemberTree {
             // The first child's key was not looked at until now.
             let separator = child(parent, left + 1)
             ground.put64(child(one, count), ground.u64(separator))
-            ground.put64(child(one, count) + 8, ground.u64(separator + 8))
+            if isOrdered { ground.put64(child(one, count) + 8, ground.u64(separator + 8)) }
             setChildren(one, count + more)
+            renewEnd(parent, left, levelsBelow: 1)
             add(self.count(parent, left + 1), parent, left)
             pages.give(other)
             removeChild(parent, left + 1)

@@ -8,6 +8,8 @@ import Invariant
 @safe
 public struct Members {
     static let pagedMark = 128
+    /// In the first byte of a hash, once a field has an end; see `FieldEnds`.
+    static let endsMark = 64
     static let flatHeadBytes = 2
 
     let ground: Ground

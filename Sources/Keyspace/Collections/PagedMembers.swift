@@ -117,6 +117,8 @@ struct PagedMembers {
             ordered.resize(orderedWay.leaf, at, from: 0, to: bytes)
             unsafe write(member, at: at)
         }
+        if new.endMs(ofMember: 0) != 0 { ground.put8(0, ground.u8(0) | Members.endsMark) }
+        if hashed.hasEnds { hashed.renewEnds(way) }
         note(old == 0 ? 1 : 0, member.count - before)
         return .done(old == 0 ? 1 : 0, isChanged: true)
     }
@@ -183,6 +185,9 @@ struct PagedMembers {
         }
         let other = MemberPages(ground, valueBytes: valueBytes)
         hashed.copy(to: other)
+        if hashed.hasEnds {
+            ground.put64(MemberPages.earliestEndAt, self.ground.u64(MemberPages.earliestEndAt))
+        }
         if form.kind == .sortedSet { ordered.copy(to: other) }
     }
 }

@@ -338,6 +338,10 @@ extension Shard {
                 accounts.authenticator.apply(end)
                 unsafe state.pointee.wakeAll()
             }
+        case ReservedTable.settings
+        where unsafe record.key.elementsEqual(FunctionLibraries.storedName):
+            guard let texts = try? unsafe RDBPayload.readLibraries(record.value) else { return }
+            unsafe FunctionLibraries.adopt(texts, state, log)
         case ReservedTable.settings:
             guard case .settings(let settings) = unsafe TableSettingsBody.parse(record.value),
                 let table = unsafe self.table(.shared, record.key)

@@ -1,3 +1,4 @@
+import Journal
 import Machine
 import Options
 import Synchronization
@@ -18,6 +19,7 @@ import Synchronization
     let dumpInboxes: [CompletionInbox]
     /// Where SAVE writes.
     let dumpPath: String
+    let dumpDialect: RDBDialect
     private let handover: UnsafeMutablePointer<Handover>
 
     /// The loaded data, until the shards take it over.
@@ -57,7 +59,8 @@ import Synchronization
             snapshotAfterBytes: UInt64(configuration.snapshotAfterBytes),
             snapshotEveryMs: UInt64(configuration.snapshotEveryMs), workers: workers,
             signals: signals, rowsInboxes: wakers.map(inbox), dumpInboxes: wakers.map(inbox),
-            dumpPath: "\(directory)/\(configuration.dumpName)", handover: handover)
+            dumpPath: "\(directory)/\(configuration.dumpName)",
+            dumpDialect: configuration.dumpDialect, handover: handover)
     }
 
     private static func inbox(_ waker: Waker) -> CompletionInbox {
@@ -70,7 +73,7 @@ import Synchronization
         disk: FileDisk, policy: FsyncPolicy, snapshotAfterBytes: UInt64, snapshotEveryMs: UInt64,
         workers: WorkerPool, signals: UnsafeMutablePointer<SnapshotSignals>,
         rowsInboxes: [CompletionInbox], dumpInboxes: [CompletionInbox], dumpPath: String,
-        handover: UnsafeMutablePointer<Handover>
+        dumpDialect: RDBDialect, handover: UnsafeMutablePointer<Handover>
     ) {
         self.disk = disk
         self.policy = policy
@@ -81,6 +84,7 @@ import Synchronization
         self.rowsInboxes = rowsInboxes
         self.dumpInboxes = dumpInboxes
         self.dumpPath = dumpPath
+        self.dumpDialect = dumpDialect
         unsafe self.handover = unsafe handover
     }
 
@@ -106,7 +110,8 @@ import Synchronization
             disk, loaded.manifest, epoch: loaded.epoch, signals: signals, worker: worker,
             wakers: wakers, log: log)
         unsafe handover.pointee.dumper = Dumper(
-            to: dumpPath, startedS: startedS, signals: signals, worker: worker, wakers: wakers,
+            to: dumpPath, dumpDialect, startedS: startedS, signals: signals, worker: worker,
+            wakers: wakers,
             log: log)
         unsafe handover.pointee.shards = unsafe loaded.shards
         unsafe handover.pointee.isComplete.store(true, ordering: .releasing)

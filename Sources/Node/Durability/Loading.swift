@@ -77,6 +77,7 @@ struct Loading {
         var records: UInt64 = 0
         var excess = 0
         var keyEvents: KeyEventClasses? = nil
+        var libraries: [[UInt8]] = []
         for number in unsafe loaders.indices {
             let loader = unsafe loaders[number]
             unsafe loader.pointee.keyspace.restore(stamp)
@@ -84,6 +85,7 @@ struct Loading {
             unsafe records += UInt64(loader.pointee.keyspace.count)
             unsafe excess += loader.pointee.keyspace.excessBytes
             keyEvents = unsafe loader.pointee.keyEvents ?? keyEvents
+            unsafe libraries += loader.pointee.libraries
         }
         if excess > 0, keyspace.eviction == .none {
             log.warn(
@@ -116,7 +118,8 @@ struct Loading {
         }
         return unsafe Loaded(
             shards: loaded, manifest: manifest, epoch: epoch, logBytes: UInt64(logBytes),
-            snapshotBytes: UInt64(recovery.snapshot?.bytes ?? 0), keyEvents: keyEvents)
+            snapshotBytes: UInt64(recovery.snapshot?.bytes ?? 0), keyEvents: keyEvents,
+            libraries: libraries)
     }
 
     /// What the node starts from.
@@ -129,6 +132,8 @@ struct Loading {
         let snapshotBytes: UInt64
         /// What CONFIG SET chose in an earlier run.
         let keyEvents: KeyEventClasses?
+        /// The texts of the libraries of functions.
+        let libraries: [[UInt8]]
     }
 
     /// Reads everything and changes no file: a torn end is skipped, but not cut.
@@ -297,6 +302,7 @@ struct Loading {
     /// Tables that an earlier run cleared. Some of their records may not be deleted yet.
     private(set) var clearings: [ClearedMark] = []
     private(set) var keyEvents: KeyEventClasses?
+    private(set) var libraries: [[UInt8]] = []
     private(set) var failure: LoadFailure?
 
     /// The table and the owner of the previous record. The next record often has the same ones.
@@ -434,6 +440,10 @@ struct Loading {
             }
         }
         unsafe forEach(ReservedTable.settings, at: nowMs) { loader, key, value in
+            if unsafe key.elementsEqual(FunctionLibraries.storedName) {
+                loader.libraries = (try? unsafe RDBPayload.readLibraries(value)) ?? []
+                return
+            }
             if unsafe key.elementsEqual(KeyEventClasses.storedName) {
                 loader.keyEvents = unsafe KeyEventClasses(
                     String(decoding: value.dropFirst().dropLast(), as: UTF8.self))

@@ -2,6 +2,7 @@ import Glibc
 import Journal
 import Keyspace
 import Machine
+import Options
 import Wire
 
 /// Writes records to an RDB file that redis-server can load.
@@ -21,11 +22,12 @@ final class DumpExport {
     private static let bufferBytes = 256 << 10
 
     /// Begins a temporary file next to `path`.
-    init(_ path: String, compresses: Bool = true) throws(SystemError) {
+    init(_ path: String, _ dialect: RDBDialect, libraries: [[UInt8]]) throws(SystemError) {
         self.path = path
         temporaryPath = path + ".new"
         fd = unsafe open(temporaryPath, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0o600)
-        writer = RDBWriter(at: Int64(Clock.wallMs()) / 1000, compresses: compresses)
+        writer = RDBWriter(at: Int64(Clock.wallMs()) / 1000, dialect: dialect)
+        for text in libraries { writer.library(text) }
         guard fd >= 0 else {
             throw SystemError(
                 "open \(temporaryPath)", errno, hint: "give a path that can be written")
@@ -59,10 +61,15 @@ final class DumpExport {
             let members = unsafe Members(row.value)
             let kind: RDBWriter.Collection =
                 row.kind == .hash ? .hash : row.kind == .set ? .set : .sortedSet
-            writer.begin(kind, key, members.count, expiresAtMs: expiresAtMs)
+            writer.begin(
+                kind, key, members.count, expiresAtMs: expiresAtMs,
+                earliestEndMs: members.earliestEndMs)
             members.each(0..<members.count) { member in
+                if row.kind == .hash {
+                    return unsafe writer.field(
+                        Array(member.name), Array(member.value), endMs: member.endMs)
+                }
                 unsafe writer.text(Array(member.name))
-                if row.kind == .hash { unsafe writer.text(Array(member.value)) }
                 if row.kind == .sortedSet { writer.score(member.score) }
             }
         case .json: writer.string(key, unsafe Self.text(row.value), expiresAtMs: expiresAtMs)
@@ -96,11 +103,13 @@ final class DumpExport {
                 return .sortedSet(scored)
             }
             var parts: [[UInt8]] = []
+            var endsMs: [Int64] = []
             members.each(all) { member in
+                if members.hasEnds { endsMs.append(member.endMs) }
                 unsafe parts.append(Array(member.name))
                 if record.kind == .hash { unsafe parts.append(Array(member.value)) }
             }
-            return record.kind == .hash ? .hash(parts) : .set(parts)
+            return record.kind == .hash ? .hash(parts, endsMs: endsMs) : .set(parts)
         }
     }
 
@@ -145,4 +154,8 @@ final class DumpExport {
             count = unsafe JSONString.decode(json, into: UnsafeMutableRawBufferPointer(room)) ?? 0
         }
     }
+}
+
+extension Configuration {
+    var dumpDialect: RDBDialect { dumpReader == .valkey ? .valkey : .redis }
 }

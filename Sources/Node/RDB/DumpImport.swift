@@ -112,7 +112,7 @@ struct DumpImport {
                     expired += 1
                     return
                 }
-                add(entry, clock.next(at: nowMs), to: rows)
+                add(entry, in: DumpNames.table(of: entry.database), clock.next(at: nowMs), to: rows)
                 guard rows.isFull else { return }
                 do throws(DiskFailure) { try snapshot.add(rows) } catch {
                     throw LoadFailure(error, in: directory)
@@ -121,6 +121,12 @@ struct DumpImport {
         } catch {
             snapshot.abandon()
             throw error
+        }
+        if !reader.libraries.isEmpty {
+            let stored = RDBValue.string(RDBPayload.make(libraries: reader.libraries))
+            add(
+                RDBEntry(database: 0, key: FunctionLibraries.storedName, value: stored),
+                in: ReservedTable.name(ReservedTable.settings), clock.next(at: nowMs), to: rows)
         }
         do throws(DiskFailure) {
             try snapshot.add(rows)
@@ -138,7 +144,7 @@ struct DumpImport {
         return (reader, expired)
     }
 
-    private func add(_ entry: RDBEntry, _ stamp: Stamp, to rows: SnapshotRows) {
+    private func add(_ entry: RDBEntry, in table: [UInt8], _ stamp: Stamp, to rows: SnapshotRows) {
         var record = LogRecord()
         record.stamp = stamp
         record.created = stamp
@@ -146,7 +152,6 @@ struct DumpImport {
         record.expiresAt = entry.expiresAtMs ?? 0
         let (kind, value) = Self.value(of: entry.value)
         record.valueKind = kind
-        let table = DumpNames.table(of: entry.database)
         unsafe table.withUnsafeBytes { table in
             unsafe entry.key.withUnsafeBytes { key in
                 unsafe value.withUnsafeBytes { value in
@@ -168,37 +173,40 @@ struct DumpImport {
         case .list(let elements): return (.list, list(of: elements))
         case .set(let members):
             let bytes = unsafe collection(.set) { put in
-                for member in members { unsafe member.withUnsafeBytes { unsafe put($0, nil, 0) } }
+                for member in members { unsafe member.withUnsafeBytes { unsafe put($0, 0) } }
             }
             return (.set, bytes)
-        case .hash(let parts):
-            let bytes = unsafe collection(.hash) { put in
-                for place in stride(from: 0, to: parts.count, by: 2) {
-                    unsafe parts[place].withUnsafeBytes { field in
-                        unsafe parts[place + 1].withUnsafeBytes { unsafe put(field, $0, 0) }
+        case .hash(let parts, let endsMs):
+            var fields = MemberBuffer()
+            fields.begin(.hash, seed: Randomness.word())
+            for place in 0..<parts.count / 2 {
+                let endMs = endsMs.isEmpty ? 0 : endsMs[place]
+                unsafe parts[2 * place].withUnsafeBytes { name in
+                    unsafe parts[2 * place + 1].withUnsafeBytes {
+                        _ = unsafe fields.put(name, value: $0, endMs: endMs)
                     }
                 }
             }
-            return (.hash, bytes)
+            return (.hash, unsafe Array(fields.value))
         case .sortedSet(let members):
             let bytes = unsafe collection(.sortedSet) { put in
                 for one in members {
-                    unsafe one.member.withUnsafeBytes { unsafe put($0, nil, one.score) }
+                    unsafe one.member.withUnsafeBytes { unsafe put($0, one.score) }
                 }
             }
             return (.sortedSet, bytes)
         }
     }
 
-    /// Encodes a hash, a set or a sorted set as the value of a record.
+    /// Encodes a set or a sorted set as the value of a record.
     private static func collection(
         _ kind: ValueKind,
-        _ fill: ((UnsafeRawBufferPointer, UnsafeRawBufferPointer?, Double) -> Void) -> Void
+        _ fill: ((UnsafeRawBufferPointer, Double) -> Void) -> Void
     ) -> [UInt8] {
         var members = MemberBuffer()
         members.begin(kind, seed: Randomness.word())
-        unsafe fill { name, value, score in
-            unsafe members.put(name, value: value, score: score)
+        unsafe fill { name, score in
+            unsafe members.put(name, score: score)
         }
         return unsafe Array(members.value)
     }

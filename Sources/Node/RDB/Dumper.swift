@@ -1,3 +1,4 @@
+import Journal
 import Machine
 import Synchronization
 
@@ -44,6 +45,7 @@ import Synchronization
     }
 
     let path: String
+    private let dialect: RDBDialect
     private let shards: Int
     private let worker: WorkerPool
     private let signals: UnsafeMutablePointer<SnapshotSignals>
@@ -55,10 +57,12 @@ import Synchronization
     private var failure: SystemError?
 
     init(
-        to path: String, startedS: Int64, signals: UnsafeMutablePointer<SnapshotSignals>,
+        to path: String, _ dialect: RDBDialect, startedS: Int64,
+        signals: UnsafeMutablePointer<SnapshotSignals>,
         worker: WorkerPool, wakers: [Waker], log: Log
     ) {
         self.path = path
+        self.dialect = dialect
         shards = wakers.count
         self.worker = worker
         unsafe self.signals = unsafe signals
@@ -70,7 +74,7 @@ import Synchronization
     var figures: Figures { state.withLock { $0.figures } }
 
     /// Begins a dump and returns its number; nil if one is running.
-    func request(at nowMs: UInt64) -> UInt64? {
+    func request(at nowMs: UInt64, libraries: [[UInt8]]) -> UInt64? {
         let isStarted = state.withLock { state in
             guard state.run == nil else { return false }
             state.run = Run(missing: shards, beganMs: nowMs)
@@ -79,7 +83,7 @@ import Synchronization
         }
         guard isStarted else { return nil }
         // The file must be open before a shard hands over rows.
-        WorkerStep.submit(to: worker) { [self] in open() }
+        WorkerStep.submit(to: worker) { [self] in open(libraries) }
         let number = unsafe signals.pointee.dump.add(1, ordering: .releasing).newValue
         wakeAll()
         return number
@@ -119,9 +123,10 @@ import Synchronization
 
     // MARK: The worker's side
 
-    private func open() {
+    private func open(_ libraries: [[UInt8]]) {
         failure = nil
-        do throws(SystemError) { file = try DumpExport(path) } catch { failure = error }
+        do throws(SystemError) { file = try DumpExport(path, dialect, libraries: libraries) } catch
+        { failure = error }
     }
 
     func write(_ rows: DumpRows) {

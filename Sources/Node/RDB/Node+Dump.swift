@@ -45,7 +45,8 @@ extension Node {
             guard let loader = unsafe try loading.readOnly().first else { return 1 }
             var tables = Tables(seed: 0)
             registry.update(&tables)
-            let (written, leftOut) = unsafe try export(loader, tables, to: path)
+            let (written, leftOut) = unsafe try export(
+                loader, tables, to: path, configuration.dumpDialect)
             log.info("exported", ("file", path), ("records", written))
             if leftOut > 0 {
                 log.warn(
@@ -83,11 +84,12 @@ extension Node {
     }
 
     private static func export(
-        _ loader: ShardLoader.Place, _ tables: borrowing Tables, to path: String
+        _ loader: ShardLoader.Place, _ tables: borrowing Tables, to path: String,
+        _ dialect: RDBDialect
     ) throws(LoadFailure) -> (written: Int, leftOut: Int) {
         let nowMs = Int64(Clock.wallMs())
         do throws(SystemError) {
-            let export = try DumpExport(path)
+            let export = try unsafe DumpExport(path, dialect, libraries: loader.pointee.libraries)
             var leftOut = 0
             for number in ReservedTable.count..<TableNumber(tables.count) {
                 guard let name = unsafe tables.name(number) else { continue }

@@ -14,7 +14,7 @@ enum KeyEvent: String {
     case moveTo = "move_to"
     case setbit, pfadd, sortstore, geosearchstore, georadiusstore
     case lpush, rpush, lpop, rpop, lset, ltrim, lrem, linsert
-    case hset, hdel, hincrby, hincrbyfloat
+    case hset, hdel, hincrby, hincrbyfloat, hexpire, hpersist, hexpired
     case sadd, srem, spop, sinterstore, sunionstore, sdiffstore
     case zadd, zincr, zrem, zpopmin, zpopmax, zremrangebyrank, zremrangebyscore, zremrangebylex
     case zrangestore, zunionstore, zinterstore, zdiffstore
@@ -30,7 +30,7 @@ enum KeyEvent: String {
         case .evicted: .evicted
         case .new: .new
         case .lpush, .rpush, .lpop, .rpop, .lset, .ltrim, .lrem, .linsert, .sortstore: .list
-        case .hset, .hdel, .hincrby, .hincrbyfloat: .hash
+        case .hset, .hdel, .hincrby, .hincrbyfloat, .hexpire, .hpersist, .hexpired: .hash
         case .sadd, .srem, .spop, .sinterstore, .sunionstore, .sdiffstore: .set
         case .zadd, .zincr, .zrem, .zpopmin, .zpopmax, .zremrangebyrank, .zremrangebyscore,
             .zremrangebylex, .zrangestore, .zunionstore, .zinterstore, .zdiffstore,
@@ -171,19 +171,21 @@ extension Shard {
     /// protocol, an expiry, or an eviction.
     mutating func announce(_ change: Change) {
         unsafe resp.pointee.changedOwner = change.record.owner
-        let isNew = change.kind == .updated && change.record.created == change.record.stamp
+        let lostFields = store.expiresFields && change.position == 0
+        let first: KeyEvent? = lostFields ? .hexpired : change.isCreation ? .new : nil
         let event: KeyEvent? =
             switch change.kind {
+            case .updated where lostFields: nil
             case .updated, .deleted:
                 unsafe resp.pointee.sendsOwnEvents ? nil : change.kind == .updated ? .set : .del
-            case .expired: .expired
+            case .expired: lostFields ? .del : .expired
             case .evicted: .evicted
             }
-        guard isNew || event != nil else { return }
+        guard first != nil || event != nil else { return }
         for database in 0..<Int64(RESPDatabases.count)
         where store.tables.number(ofDatabase: database) == change.table {
             let key = unsafe change.record.key
-            if isNew { unsafe notify(.new, key, in: change.table, database: Int(database)) }
+            if let first { unsafe notify(first, key, in: change.table, database: Int(database)) }
             if let event { unsafe notify(event, key, in: change.table, database: Int(database)) }
             return
         }

@@ -150,6 +150,7 @@ extension Shard {
             let isMany = draws || members.count / speed > Self.longEffortUs
             let count = isMany && facts.hasOneKey ? reach(of: facts, words, in: members) : nil
             effort += (count ?? members.count) / speed
+            if members.hasExpired(at: turn.wallMs) { effort += members.count }
         }
         return effort
     }
@@ -286,6 +287,14 @@ extension Shard {
     private mutating func continueCommand(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
         let state = unsafe resp
         let (head, words) = unsafe (long.pointee.head, long.pointee.words)
+        // A hash loses its expired fields first, and none while the command goes through it.
+        if unsafe long.pointee.seen == 0, head.facts.hasOneKey,
+            let record = unsafe hashWithExpired(
+                words[Int(head.facts.firstKey)], head.context.table),
+            expireFields(of: record) == .more
+        {
+            return false
+        }
         let revealedBefore = unsafe state.pointee.revealedWrite
         unsafe state.pointee.revealedWrite = 0
         unsafe state.pointee.sendsOwnEvents = true

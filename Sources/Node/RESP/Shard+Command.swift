@@ -302,6 +302,12 @@ extension Shard {
             let startNs = isMeasured(facts) ? Clock.monotonicNs() : 0
             unsafe sessionCommand(line, session, facts, words)
             if startNs != 0 { noteDuration(facts, words, since: startNs) }
+        case .function where changesLibraries(words):
+            // The connection's next command may call a function, so it has to wait for this one.
+            return unsafe coordinate(line, session, facts, words)
+        case .ping where unsafe hasOverdueScript && mayAdminister(session):
+            // A client that can end the script learns of it, as in Redis. Others are served.
+            unsafe state.pointee.out.error(Self.busyScript)
         case .save:
             countCommand(facts)
             unsafe save(line, session)
@@ -351,6 +357,9 @@ extension Shard {
         case .memory:
             guard words.count > 2, unsafe words[1].isOption("usage") else { return .here }
             let target = unsafe shard(of: words[2], in: context.table)
+            return target == number ? .here : .shard(target)
+        case .function where changesLibraries(words):
+            let target = librariesShard()
             return target == number ? .here : .shard(target)
         case .client: return asksForClients(words) ? .many : .here
         case .info: return asksForDatabases(words) ? .many : .here

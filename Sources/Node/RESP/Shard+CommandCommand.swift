@@ -235,7 +235,7 @@ extension Shard {
         guard let facts = unsafe resp.pointee.lookup.find(words[2]) else { return }
         let asked = words.dropFirst(2)
         let places = facts.keys(asked).sorted()
-        guard !places.isEmpty else {
+        guard !places.isEmpty || facts.command.runsScript else {
             return out.error("ERR Invalid arguments specified for command")
         }
         out.array(places.count)

@@ -487,6 +487,8 @@ extension Shard {
         if entry.facts.flags.contains(.write) {
             unsafe transaction.pointee.hasBegunWriting = true
         }
+        // An earlier FUNCTION may still be on its way to another shard.
+        if entry.facts.command == .function, unsafe transaction.pointee.pending > 0 { return false }
         if entry.facts.command.runsScript {
             return unsafe sendScript(transaction, number, entry, words)
         }
@@ -523,7 +525,7 @@ extension Shard {
     /// Whether a command without key arguments works on the shard's records, not on the session.
     private func worksOnRecords(_ facts: CommandFacts) -> Bool {
         switch facts.command {
-        case .scan, .keys, .flushdb, .flushall: true
+        case .scan, .keys, .flushdb, .flushall, .function: true
         default: false
         }
     }

@@ -88,7 +88,8 @@ extension Shard {
             .ltrim, .lrem, .linsert, .lpos, .lmove, .rpoplpush:
             list(facts, words, context, into: &out)
         case .hset, .hsetnx, .hget, .hmget, .hmset, .hgetall, .hdel, .hexists, .hlen, .hkeys,
-            .hvals, .hincrby, .hincrbyfloat, .hstrlen, .hrandfield, .hscan:
+            .hvals, .hincrby, .hincrbyfloat, .hstrlen, .hrandfield, .hscan, .hexpire, .hpexpire,
+            .hexpireat, .hpexpireat, .httl, .hpttl, .hexpiretime, .hpexpiretime, .hpersist:
             hash(facts, words, context, into: &out)
         case .sadd, .srem, .smembers, .sismember, .smismember, .scard, .spop, .srandmember, .smove,
             .sscan, .sinter, .sintercard, .sinterstore, .sunion, .sunionstore, .sdiff, .sdiffstore:

@@ -116,6 +116,7 @@ extension Shard {
                     && Int64($0.value.count) <= wordMax
             }
         }
+        if isPacked, members.hasEnds { return "listpackex" }
         return isPacked ? "listpack" : members.kind == .hash ? "hashtable" : "skiplist"
     }
 

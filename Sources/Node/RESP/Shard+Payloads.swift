@@ -10,7 +10,8 @@ extension Shard {
         case .refused: break
         case .missing: out.null()
         case .record(let record):
-            let payload = RDBPayload.make(DumpExport.value(of: record))
+            let payload = RDBPayload.make(
+                DumpExport.value(of: record), dialect: store.durability.dumpDialect)
             unsafe payload.withUnsafeBytes { unsafe out.bulk($0) }
         }
     }

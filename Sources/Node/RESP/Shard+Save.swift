@@ -12,7 +12,8 @@ extension Shard {
     /// meanwhile. Later commands on this connection wait, as in Redis.
     mutating func save(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
         let state = unsafe resp
-        guard let dump = store.durability.dumper?.request(at: turn.nowMs) else {
+        guard let dump = store.durability.dumper?.request(at: turn.nowMs, libraries: libraryTexts)
+        else {
             return unsafe state.pointee.out.error(Self.isSaving)
         }
         // Without a reply, SAVE is the same as BGSAVE.
@@ -63,7 +64,8 @@ extension Shard {
             return out.error(Self.syntaxError)
         }
         if facts.command == .bgsave {
-            guard store.durability.dumper?.request(at: turn.nowMs) != nil else {
+            guard store.durability.dumper?.request(at: turn.nowMs, libraries: libraryTexts) != nil
+            else {
                 return out.error(Self.isSaving)
             }
             // Redis waits for the end of a transaction before it forks, and its reply says so.

@@ -310,5 +310,5 @@ private let nameBytesMax = 1024
 enum ServerFacts {
     /// The version of Redis whose commands and replies are supported. Clients use it to decide
     /// which commands to send.
-    static let redisVersion = "7.0.15"
+    static let redisVersion = "7.4.0"
 }

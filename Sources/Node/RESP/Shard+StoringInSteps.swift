@@ -52,7 +52,7 @@ extension Shard {
             first.begin(members.kind, seed: Randomness.word())
             let isLast = walk.next(all, of: members) { member in
                 switch members.kind {
-                case .hash: unsafe first.put(member.name, value: member.value)
+                case .hash: unsafe first.put(member.name, value: member.value, endMs: member.endMs)
                 case .sortedSet: unsafe first.put(member.name, score: member.score)
                 default: unsafe first.put(member.name)
                 }
@@ -73,7 +73,7 @@ extension Shard {
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
         members.each(part) { member in
             switch members.kind {
-            case .hash: unsafe edits.put(member.name, member.value)
+            case .hash: unsafe edits.put(member.name, member.value, endMs: member.endMs)
             case .sortedSet: unsafe edits.put(member.name, member.score)
             default: unsafe edits.put(member.name)
             }

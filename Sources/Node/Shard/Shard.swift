@@ -107,6 +107,7 @@ import Wire
             let batch = unsafe transport.driver.wait(timeoutMs: sleep())
             unsafe state.pointee.wakeFlags[number].wakeUp()
             beginTurn()
+            if store.keyspace.nextFieldEndMs <= turn.wallMs { expireDueFields() }
             if transport.handshakes.count > 0 { resumeHandshakes() }
             unsafe fetchAhead(batch)
             if store.isSyncing {
@@ -184,6 +185,11 @@ import Wire
         if let due = store.keyspace.nextTendMs {
             let inMs = UInt64(max(0, due - turn.wallMs))
             wakeMs = min(wakeMs ?? UInt64.max, turn.nowMs + inMs)
+        }
+        if store.keyspace.hasExpiringFields {
+            let inMs = UInt64(max(0, store.keyspace.nextFieldEndMs - turn.wallMs))
+            // A wait of centuries would overflow in nanoseconds.
+            wakeMs = min(wakeMs ?? UInt64.max, turn.nowMs + min(inMs, 3_600_000))
         }
         if let retry = transport.acceptRetryMs { wakeMs = min(wakeMs ?? retry, retry) }
         if !streams.publisher.late.isEmpty {

@@ -169,6 +169,7 @@ public enum Node {
             let keyEvents =
                 configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.keyEvents
             unsafe state.pointee.keyEvents.store(keyEvents?.rawValue ?? 0, ordering: .relaxed)
+            unsafe FunctionLibraries.adopt(loaded.libraries, state, log)
             try durability.handOver(
                 from: loaded, startedS: facts.startedMs / 1000, wakers: wakers, log)
         } catch {

@@ -30,6 +30,8 @@ enum ReservedTable {
         "_usage",
     ]
 
+    static func name(_ table: TableNumber) -> [UInt8] { Array("\(names[Int(table)])".utf8) }
+
     /// Gives the reserved tables their numbers. Called before any other table gets one.
     static func open(in tables: inout Tables) {
         for (place, name) in names.enumerated() {

@@ -27,7 +27,7 @@ extension Shard {
     mutating func recordChanges() {
         for place in 0..<store.keyspace.changeCount {
             let change = store.keyspace.change(place)
-            if change.kind != .updated || change.record.created == change.record.stamp {
+            if change.kind != .updated || change.isCreation {
                 countOwnSpace(change)
             }
             if notifies { announce(change) }
@@ -148,8 +148,12 @@ extension Shard {
         noteLogGrowth()
         noteTrouble()
         relieveDisk()
+        guard store.commitPoint.heldCount > 0 else { return }
+        let committed = store.keyspace.position
         releaseHeld()
         refuseHeld()
+        // A request about many keys goes on when it gets a held answer. It may have written and replied.
+        if store.keyspace.position != committed { commit() }
     }
 
     /// Collects the work that the disk's workers have finished.

@@ -22,6 +22,8 @@ import Machine
     var heldTables: [TableNumber] = []
     /// Records in spaces that belong to one user. No figure that everybody may read counts them.
     var ownSpaceKeys = 0
+    /// The changes that are being recorded are those of fields that have expired.
+    var expiresFields = false
     /// Cleared tables whose records are still to be freed, and when that continues.
     var clearings: [TableClearing] = []
     var clearingDueMs: UInt64? = nil

@@ -44,7 +44,7 @@ extension Shard {
             change.kind, table: tableName(change.table), record: change.record,
             owner: store.owners.name(of: change.record.owner.rawValue), version: change.version)
         let spliced = store.keyspace.spliced
-        if change.kind == .updated, change.position == spliced.position, change.position > 0,
+        if change.kind == .updated, change.position == spliced.position,
             change.record.kind.hasMembers
         {
             unsafe text.edits = spliced.splice.inserted

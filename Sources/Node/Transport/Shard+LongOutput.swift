@@ -194,7 +194,7 @@ extension Shard {
     ) -> SharedBytes? {
         let name = unsafe SharedTexts.Name(
             form: form, table: table, hash: store.keyspace.hashing.hash(table, record.key),
-            stamp: record.stamp.rawValue)
+            stamp: record.revision)
         return sharedText(name, count: count, isNeeded: isNeeded, mayWait: mayWait, write)
     }
 

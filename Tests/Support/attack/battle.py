@@ -107,6 +107,8 @@ class Battle:
             self.options += ["--tls-cert", cast.tls + "/cert.pem", "--tls-key", cast.tls + "/key.pem"]
             Peer.tls = ssl.create_default_context(cafile=cast.tls + "/ca.pem")
             Peer.tls.check_hostname = False
+        if rng.random() < 0.6:
+            self.options += ["--scripts", "everyone"]
         self.node = None
 
     # The setting: who is there, and what is whose.

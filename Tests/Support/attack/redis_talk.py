@@ -15,6 +15,17 @@ INTEGERS = [b"0", b"1", b"-1", b"2", b"3", b"100", b"-100", b"922337203685477580
 STRINGS = [b"", b"x", b"hello", b"10", b"\r\n", b"\x00\xff\xfe", b"y" * 300, b"z" * 20_000, b"*1\r\n$4\r\nPING\r\n",
            b'{"a":1}', b"owned1", b"inf", b"default", b"*", b"+OK", b"all"]
 PATTERNS = [b"*", b"?", b"[a-c]", b"[", b"\\", b"*a*a*a*b", b"", b"owned*", b"__key*__:*"]
+# Scripts that loop, allocate, fail after a write, and look for what is closed to their sender.
+SCRIPTS = [
+    b"for _ = 1, 300000 do end", b"local text = 'x' while true do text = text .. text end",
+    b"local function deeper() return 1 + deeper() end return deeper()", b"local t = {} t[1] = t return cjson.encode(t)",
+    b"redis.call('HSET', KEYS[1], 'x', 1) error({})", b"redis.call('SADD', KEYS[1], 1) return redis.call('INCR', KEYS[1])",
+    b"return redis.call('GET', KEYS[1])", b"redis.call('SELECT', 1) return redis.call('MGET', 'owned1', 'owned2')",
+    b"return redis.call('KEYS', '*')", b"return redis.call('FLUSHALL')", b"return loadstring('\\27Lua')()"]
+# Commands that make a collection with pages, whose members other commands name.
+FILLERS = [[b"HSET", b"c", *(word for name in STRINGS for word in (name, b"1"))], [b"SADD", b"{t}x", *STRINGS],
+           [b"ZADD", b"{t}y", *(word for name in STRINGS for word in (b"1", name))],
+           [b"HPEXPIRE", b"c", b"3", b"FIELDS", b"8", *STRINGS[:8]]]
 
 MESSAGES = (b"message", b"pmessage", b"smessage", b"invalidate")
 CONFIRMED = {b"subscribe": "channels", b"unsubscribe": "channels", b"psubscribe": "patterns",
@@ -166,6 +177,10 @@ class Commands:
         words = [*name]
         for argument in arguments:
             words += self.words(random, pairs(argument))
+        if b"FIELDS" in words:
+            # A count by chance would hardly ever be right.
+            place = words.index(b"FIELDS") + 1
+            words[place] = b"%d" % (len(words) - place - 1)
         if random.random() < 0.2:
             self.spoil(random, words, len(name))
         if words[0] == b"client" and words[1] == b"reply":
@@ -214,6 +229,10 @@ def pairs(flat):
 def pipeline(random, commands, turn):
     """A dozen commands, some of them between MULTI and EXEC."""
     batch = [commands.some(random, turn + place) for place in range(random.choice([1, 3, 12, 30]))]
+    if random.random() < 0.2:
+        batch.insert(0, random.choice(FILLERS))
+    if random.random() < 0.2:
+        batch.append([b"EVAL", random.choice(SCRIPTS), b"1", random.choice(KEYS)])
     for place in range(len(batch), 0, -random.choice([4, 9])):
         batch.insert(place, [b"ECHO", b"%d" % random.randrange(1000)])
     if random.random() < 0.25:

@@ -8,7 +8,13 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
     ) {
+        if store.keyspace.hasExpiringFields { expireFields(before: facts, words, context.table) }
         switch facts.command {
+        case .hexpire, .hpexpire, .hexpireat, .hpexpireat:
+            setFieldEnds(facts.command, words, context, into: &out)
+        case .httl, .hpttl, .hexpiretime, .hpexpiretime:
+            readFieldEnds(facts.command, words, context, into: &out)
+        case .hpersist: persistFields(words, context, into: &out)
         case .hset, .hmset: setFields(facts.command, words, context, into: &out)
         case .hsetnx: setNewField(words, context, into: &out)
         case .hdel: removeFields(words, context, into: &out)
@@ -113,7 +119,8 @@ extension Shard {
             let fields = unsafe lookMembers(words[1], .hash, context, into: &out)
         else { return }
         var value: Int64 = 0
-        if let field = unsafe fields.find(words[2]) {
+        let field = unsafe fields.find(words[2])
+        if let field {
             guard let number = unsafe RESPNumber.integer(field.value) else {
                 return out.error("ERR hash value is not an integer")
             }
@@ -128,18 +135,21 @@ extension Shard {
                 place.baseAddress.unsafelyUnwrapped, capacity: place.count)
             writer.write(decimal: Int(sum))
             return unsafe setField(
-                words, UnsafeRawBufferPointer(writer.written), context, .hincrby, into: &out)
+                words, UnsafeRawBufferPointer(writer.written), over: field, context, .hincrby,
+                into: &out)
         }
         if isStored { out.integer(sum) }
     }
 
+    /// Gives a field another value. It keeps its end.
     private mutating func setField(
-        _ words: RESPWords, _ value: UnsafeRawBufferPointer, _ context: RESPContext,
+        _ words: RESPWords, _ value: UnsafeRawBufferPointer, over old: Member?,
+        _ context: RESPContext,
         _ event: KeyEvent, into out: inout RESPWriter
     ) -> Bool {
         let bytes = unsafe MemberEdits.bytesMax(name: words[2].count, value: value.count)
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
-        unsafe edits.put(words[2], value)
+        unsafe edits.put(words[2], value, endMs: old?.endMs ?? 0)
         return unsafe edit(words[1], context, .hash, edits, event, into: &out) != nil
     }
 
@@ -152,7 +162,8 @@ extension Shard {
         guard step.isFinite else { return out.error("ERR value is NaN or Infinity") }
         guard let fields = unsafe lookMembers(words[1], .hash, context, into: &out) else { return }
         var value: RESPNumber.Long = 0
-        if let field = unsafe fields.find(words[2]) {
+        let field = unsafe fields.find(words[2])
+        if let field {
             guard let number = unsafe RESPNumber.long(field.value) else {
                 return out.error("ERR hash value is not a float")
             }
@@ -163,7 +174,7 @@ extension Shard {
             return out.error("ERR increment would produce NaN or Infinity")
         }
         unsafe RESPNumber.text(value) { digits in
-            if unsafe setField(words, digits, context, .hincrbyfloat, into: &out) {
+            if unsafe setField(words, digits, over: field, context, .hincrbyfloat, into: &out) {
                 unsafe out.bulk(digits)
             }
         }

@@ -92,10 +92,21 @@ extension Shard {
         }
         var pattern: UnsafeRawBufferPointer? = nil
         var wanted: Int64 = 10
+        var hasValues = kind != .set
         guard let members = unsafe lookMembers(words[1], kind, context, into: &out) else { return }
         // Redis looks for the key first, and at the options only where there is one.
         if !members.isEmpty {
-            for place in stride(from: 3, to: words.count, by: 2) {
+            var place = 3
+            while place < words.count {
+                if unsafe words[place].isOption("novalues") {
+                    guard kind == .hash else {
+                        return out.error("ERR NOVALUES option can only be used in HSCAN")
+                    }
+                    hasValues = false
+                    place += 1
+                    continue
+                }
+                defer { place += 2 }
                 guard place + 1 < words.count else { return out.error(Self.syntaxError) }
                 let value = unsafe words[place + 1]
                 if unsafe words[place].isOption("count") {
@@ -113,13 +124,16 @@ extension Shard {
         }
         let start = out.count
         var found = 0
+        let nowMs = turn.wallMs
         let next = members.scan(cursor, count: Int(min(wanted, 1 << 20))) { member in
+            if member.isExpired(at: nowMs) { return }
             if let pattern = unsafe pattern, unsafe !Glob.matches(pattern, member.name) { return }
             unsafe out.bulk(member.name)
             found += 1
+            guard hasValues else { return }
             if kind == .hash { unsafe out.bulk(member.value) }
             if kind == .sortedSet { unsafe RESPNumber.text(member.score) { unsafe out.bulk($0) } }
-            if kind != .set { found += 1 }
+            found += 1
         }
         out.insertScanHead(cursor: next, found, at: start)
     }

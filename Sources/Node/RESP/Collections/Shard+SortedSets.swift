@@ -45,8 +45,17 @@ extension Shard {
                 writeScore(unsafe members.score(of: words[place]), into: &out)
             }
         case .zrank, .zrevrank:
-            guard let rank = unsafe members.rank(of: words[2]) else { return out.null() }
+            guard words.count <= 4 else { return wrongArity(command, into: &out) }
+            let hasScore = words.count == 4
+            if hasScore, unsafe !words[3].isOption("withscore") {
+                return out.error(Self.syntaxError)
+            }
+            guard let rank = unsafe members.rank(of: words[2]) else {
+                return hasScore ? out.nullArray() : out.null()
+            }
+            if hasScore { out.array(2) }
             out.integer(command == .zrank ? rank : members.count - 1 - rank)
+            if hasScore { writeScore(unsafe members.score(of: words[2]), into: &out) }
         default: out.integer(range?.ranks(in: members).count ?? 0)
         }
     }

@@ -1,4 +1,6 @@
 import Journal
+import Keyspace
+import Machine
 import Wire
 
 /// A library of functions, as FUNCTION LOAD brought it.
@@ -9,6 +11,7 @@ struct FunctionLibrary: Sendable {
         let flags: [[UInt8]]
 
         var mayWrite: Bool { !flags.contains(Array("no-writes".utf8)) }
+        var allowsOOM: Bool { flags.contains(Array("allow-oom".utf8)) }
     }
 
     let name: [UInt8]
@@ -18,16 +21,43 @@ struct FunctionLibrary: Sendable {
 
 /// The libraries that the node has, for all shards.
 struct FunctionLibraries {
-    static let bytesMax = 16 << 20
+    static let bytesMax = RDBLimits.librariesBytesMax
+    /// One record of the node's settings has all of them, as FUNCTION DUMP gives them. So a change of
+    /// several is whole or absent after a crash.
+    static let storedName = Array("_functions".utf8)
 
     private(set) var all: [FunctionLibrary] = []
-    private var byFunction: [[UInt8]: Int] = [:]
+    private var byFunction: [[UInt8]: (library: Int, place: Int)] = [:]
+
+    var texts: [[UInt8]] { all.map(\.text.bytes) }
+
+    /// Puts the libraries in force that an earlier run or another node has stored.
+    static func adopt(_ texts: [[UInt8]], _ state: UnsafeMutablePointer<NodeState>, _ log: Log) {
+        var next = FunctionLibraries()
+        for text in texts {
+            // The text has loaded before, so a busy machine gets more time for it.
+            let refusal: String? =
+                switch unsafe FunctionLibrary.read(text, state, slicesMax: 4000) {
+                case .success(let library): next.add(library, replaces: false)
+                case .failure(let mistake): mistake.text
+                }
+            guard let refusal else { continue }
+            log.error(
+                "library of functions not loaded", ("error", refusal),
+                ("hint", "send FUNCTION LOAD again"))
+        }
+        let libraries = next
+        unsafe state.pointee.scripts.libraries.withLock { $0 = libraries }
+    }
 
     func find(_ function: [UInt8]) -> (FunctionLibrary, FunctionLibrary.Function)? {
-        guard let place = byFunction[function],
-            let found = all[place].functions.first(where: { $0.name == function })
-        else { return nil }
-        return (all[place], found)
+        guard let (library, place) = byFunction[Self.folded(function)] else { return nil }
+        return (all[library], all[library].functions[place])
+    }
+
+    /// Capitals in a function's name mean the same as small letters.
+    private static func folded(_ name: [UInt8]) -> [UInt8] {
+        name.map { $0 &- 0x41 < 26 ? $0 | 0x20 : $0 }
     }
 
     /// Why a library cannot be added; nil: it has been.
@@ -36,7 +66,7 @@ struct FunctionLibraries {
         let known = all.firstIndex { $0.name == library.name }
         if known != nil, !replaces { return "ERR Library '\(name)' already exists" }
         for function in library.functions {
-            if let place = byFunction[function.name], place != known {
+            if let place = byFunction[Self.folded(function.name)]?.library, place != known {
                 let taken = String(decoding: function.name, as: UTF8.self)
                 return "ERR Function \(taken) already exists"
             }
@@ -64,67 +94,78 @@ struct FunctionLibraries {
     private mutating func makeIndex() {
         byFunction = [:]
         for (place, library) in all.enumerated() {
-            for function in library.functions { byFunction[function.name] = place }
+            for (number, function) in library.functions.enumerated() {
+                byFunction[Self.folded(function.name)] = (place, number)
+            }
         }
     }
 }
 
-/// All libraries in one text, as Redis' FUNCTION DUMP writes them: what an RDB file has of them, then the
-/// format's version and a checksum.
-enum FunctionDump {
-    private static let mark: UInt8 = 245
-    private static let footerCount = 10
-
-    static func make(_ texts: [[UInt8]]) -> [UInt8] {
-        var bytes: [UInt8] = []
-        for text in texts {
-            bytes += [mark, 0x80]
-            for place in 0..<4 {
-                bytes.append(UInt8(truncatingIfNeeded: text.count >> (24 - 8 * place)))
-            }
-            bytes += text
+extension FunctionLibrary {
+    /// Runs a library's text, which registers its functions. That takes microseconds; `slicesMax` ends a
+    /// text that loops.
+    static func read(
+        _ text: [UInt8], _ state: UnsafeMutablePointer<NodeState>, slicesMax: Int = 40
+    ) -> Result<FunctionLibrary, ScriptHeader.Mistake> {
+        func failure(_ text: String) -> Result<FunctionLibrary, ScriptHeader.Mistake> {
+            .failure(ScriptHeader.Mistake(text))
         }
-        bytes += [10, 0]
-        let sum = checksum(bytes[...])
-        return bytes + (0..<8).map { UInt8(truncatingIfNeeded: sum >> UInt64(8 * $0)) }
-    }
-
-    /// nil: not such a text.
-    static func read(_ bytes: [UInt8]) -> [[UInt8]]? {
-        let end = bytes.count - footerCount
-        guard end >= 0 else { return nil }
-        let said = (0..<8).reduce(UInt64(0)) { $0 | UInt64(bytes[end + 2 + $1]) << UInt64(8 * $1) }
-        guard said == checksum(bytes[..<(end + 2)]) else { return nil }
-        var texts: [[UInt8]] = []
-        var at = 0
-        while at < end {
-            guard bytes[at] == mark, at + 1 < end else { return nil }
-            let first = bytes[at + 1]
-            var size = 0
-            // Lengths have 6 bits, 14 bits or 4 bytes, the highest first.
-            switch first >> 6 {
-            case 0:
-                size = Int(first & 63)
-                at += 2
-            case 1 where at + 2 < end:
-
-                size = Int(first & 63) << 8 | Int(bytes[at + 2])
-                at += 3
-            case 2 where first == 0x80 && at + 5 < end:
-                size = bytes[(at + 2)...(at + 5)].reduce(0) { $0 << 8 | Int($1) }
-                at += 6
-            default: return nil
-            }
-            guard size <= end - at else { return nil }
-            texts.append(Array(bytes[at..<(at + size)]))
-            at += size
+        guard text.count <= ScriptLimits.textBytesMax else {
+            return failure("ERR a library has at most 1 MiB")
         }
-        return texts
+        let header: ScriptHeader
+        switch ScriptHeader.read(text, isLibrary: true) {
+        case .success(let read): header = read
+        case .failure(let mistake): return failure("ERR " + mistake.text)
+        }
+        guard let name = header.name else { return failure("ERR Library name was not given") }
+        guard ScriptHeader.isName(name) else {
+            return failure(
+                "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long"
+            )
+        }
+        let digits = ScriptMachine.name(of: text)
+        guard
+            let machine = unsafe ScriptMachine(owner: .system, forgotten: -1, countedIn: state)
+        else { return failure("\(Shard.outOfRoom)") }
+        machine.begin(digits, version: 2)
+        machine.call(function: [])
+        var event = machine.run(text)
+        for _ in 0..<slicesMax {
+            guard case .rests = event else { break }
+            event = machine.run()
+        }
+        guard case .ended = event else { return failure("ERR FUNCTION LOAD timeout") }
+        var parser = RESPReplyParser()
+        parser.feed(machine.reply)
+        guard case .reply(let reply) = parser.next() else {
+            return failure("ERR the library could not be read")
+        }
+        if case .error(let why) = reply { return failure(String(decoding: why, as: UTF8.self)) }
+        guard case .array(let rows) = reply, !rows.isEmpty else {
+            return failure("ERR No functions registered")
+        }
+        let functions = rows.compactMap { row -> FunctionLibrary.Function? in
+            guard case .array(let parts) = row, parts.count >= 3, case .bulk(let name) = parts[0],
+                case .array(let flags) = parts[2]
+            else { return nil }
+            var description: [UInt8]?
+            if case .bulk(let text) = parts[1] { description = text }
+            return FunctionLibrary.Function(
+                name: name, description: description,
+                flags: flags.map { flag -> [UInt8] in
+                    if case .bulk(let text) = flag { return text }
+                    return []
+                })
+        }
+        let flags = functions.flatMap(\.flags).map { String(decoding: $0, as: UTF8.self) }
+        guard ScriptHeader.flags.isSuperset(of: flags) else {
+            return failure("ERR Error registering functions: unknown flag given")
+        }
+        return .success(
+            FunctionLibrary(
+                name: Array(name.utf8), text: ScriptText(digits, text, header),
+                functions: functions.sorted { $0.name.lexicographicallyPrecedes($1.name) }))
     }
 
-    private static func checksum(_ bytes: ArraySlice<UInt8>) -> UInt64 {
-        var sum = CRC64()
-        unsafe bytes.withUnsafeBytes { unsafe sum.update($0) }
-        return sum.value
-    }
 }

@@ -1,4 +1,5 @@
 import Keyspace
+import Machine
 import Synchronization
 import Wire
 
@@ -38,6 +39,8 @@ import Wire
 
     deinit {
         guard isCounted else { return }
+        let id = ObjectIdentifier(self)
+        unsafe state.pointee.scripts.runningFunctions.withLock { $0[id] = nil }
         unsafe state.pointee.scripts.running.subtract(1, ordering: .relaxed)
         if hasWritten { unsafe state.pointee.scripts.written.subtract(1, ordering: .relaxed) }
         if isOverdue { unsafe state.pointee.scripts.overdue.subtract(1, ordering: .relaxed) }
@@ -51,15 +54,24 @@ import Wire
     }
 
     /// Why the script must end now; nil: it may go on.
-    func reasonToEnd(atMs nowMs: UInt64) -> StaticString? {
+    func reasonToEnd(_ command: RESPCommand, _ words: RESPWords, atMs nowMs: UInt64)
+        -> StaticString?
+    {
         let ms = nowMs &- startedMs
         guard ms >= ScriptLimits.notedMs else { return nil }
         if !isCounted {
             isCounted = true
+            if command == .fcall || command == .fcallRO {
+                let call = RunningFunction(
+                    words, withArguments: mayAdminister, startedMs: startedMs)
+                let id = ObjectIdentifier(self)
+                unsafe state.pointee.scripts.runningFunctions.withLock { $0[id] = call }
+            }
             unsafe state.pointee.scripts.running.add(1, ordering: .relaxed)
             if hasWritten { unsafe state.pointee.scripts.written.add(1, ordering: .relaxed) }
         }
-        if ms >= ScriptLimits.politeMs, !isOverdue {
+        let busyMs = unsafe state.pointee.desk.busyMs.load(ordering: .relaxed)
+        if busyMs > 0, ms >= busyMs, !isOverdue {
             isOverdue = true
             unsafe state.pointee.scripts.overdue.add(1, ordering: .relaxed)
         }
@@ -71,13 +83,29 @@ import Wire
     }
 }
 
+/// What FUNCTION STATS shows of a function that runs.
+struct RunningFunction: Sendable {
+    /// As much of a command as SLOWLOG keeps.
+    private static let wordsMax = 32
+    private static let wordBytesMax = 128
+
+    let words: [[UInt8]]
+    let startedMs: UInt64
+
+    /// A user's keys and arguments are nobody else's business.
+    init(_ words: RESPWords, withArguments: Bool, startedMs: UInt64) {
+        self.words = (0..<min(words.count, withArguments ? Self.wordsMax : 3)).map {
+            unsafe Array(words[$0].prefix(Self.wordBytesMax))
+        }
+        self.startedMs = startedMs
+    }
+}
+
 enum ScriptLimits {
     /// How long a script runs before its shard serves others.
     static let sliceNs: UInt64 = 250_000
     /// From then on SCRIPT KILL knows of it.
     static let notedMs: UInt64 = 5
-    /// `lua-time-limit`: after it, clients that need the script's keys get BUSY.
-    static let politeMs: UInt64 = 5_000
     /// The end of every script.
     static let longestMs: UInt64 = 30_000
     /// To compile a text takes its shard's time.

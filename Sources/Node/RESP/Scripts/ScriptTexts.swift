@@ -23,6 +23,7 @@ final class ScriptText: Sendable {
     /// See `ScriptKeys`.
     let declaresKeys: Bool
     let header: ScriptHeader
+    var hasHeader: Bool { bytes.starts(with: "#!".utf8) }
 
     init(_ name: ScriptName, _ bytes: [UInt8], _ header: ScriptHeader) {
         self.name = name
@@ -105,6 +106,7 @@ struct Scripts: ~Copyable {
     let forgotten = Atomic<Int>(0)
     /// Scripts that have not ended within their first slice, and how many of them have written.
     let running = Atomic<Int>(0)
+    let runningFunctions = Guarded([ObjectIdentifier: RunningFunction]())
     let written = Atomic<Int>(0)
     /// Scripts that have run for longer than `lua-time-limit`.
     let overdue = Atomic<Int>(0)
@@ -115,10 +117,12 @@ struct Scripts: ~Copyable {
 /// The first line of a script: `#!lua flags=no-writes`.
 struct ScriptHeader: Sendable {
     var mayWrite = true
+    /// Whether it may write beyond `CONFIG SET maxmemory`.
+    var allowsOOM = false
     /// Of a library of functions.
     var name: String?
 
-    private static let flags: Set<String> = [
+    static let flags: Set<String> = [
         "no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys",
     ]
 
@@ -142,7 +146,7 @@ struct ScriptHeader: Sendable {
         }
         let line = String(decoding: text.prefix { $0 != 0x0A }, as: UTF8.self)
         let words = line.split(whereSeparator: { $0 == " " || $0 == "\r" })
-        guard words.first == "#!lua" else {
+        guard (isLibrary ? words[0].lowercased() : String(words[0])) == "#!lua" else {
             let engine = words.first.map { String($0.dropFirst(2)) } ?? ""
             return .failure(
                 Mistake(
@@ -157,9 +161,16 @@ struct ScriptHeader: Sendable {
                         return .failure(Mistake("Unexpected flag in script shebang: \(flag)"))
                     }
                     if flag == "no-writes" { header.mayWrite = false }
+                    if flag == "allow-oom" { header.allowsOOM = true }
                 }
             } else if word.hasPrefix("name="), isLibrary {
-                header.name = String(word.dropFirst(5))
+                guard header.name == nil else {
+                    return .failure(
+                        Mistake("Invalid metadata value, name argument was given multiple times"))
+                }
+                let name = word.dropFirst(5)
+                let isQuoted = name.count > 1 && name.first == "\"" && name.last == "\""
+                header.name = String(isQuoted ? name.dropFirst().dropLast() : name)
             } else {
                 return .failure(
                     Mistake(

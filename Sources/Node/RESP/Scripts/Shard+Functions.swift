@@ -1,3 +1,4 @@
+import Journal
 import Keyspace
 import Machine
 import Synchronization
@@ -14,41 +15,55 @@ extension Shard {
             return unsafe wrongSubcommandArity(.function, name, into: &out)
         }
         switch row.name {
+        case "flush" where words.count > 3, "restore" where words.count > 4:
+            let text = "ERR unknown subcommand or wrong number of arguments for '\(row.name)'."
+            write(ScriptHeader.Mistake(text + " Try FUNCTION HELP."), into: &out)
+        case "load" where isOverMemoryMax(), "restore" where isOverMemoryMax():
+            writeFailure(.outOfMemory, into: &out)
         case "load":
             let replaces = unsafe words.count == 4 && words[2].isOption("replace")
             guard words.count == 3 || replaces else {
                 return out.error("ERR Unknown option given")
             }
-            switch unsafe loadLibrary(Array(words[words.count - 1]), replaces: replaces) {
-            case .success(let library): unsafe library.name.withUnsafeBytes { unsafe out.bulk($0) }
+            switch unsafe FunctionLibrary.read(Array(words[words.count - 1]), state) {
+            case .success(let library):
+                guard changeLibraries(into: &out, { $0.add(library, replaces: replaces) }) else {
+                    return
+                }
+                unsafe library.name.withUnsafeBytes { unsafe out.bulk($0) }
             case .failure(let mistake): write(mistake, into: &out)
             }
         case "list": listLibraries(words, into: &out)
         case "delete":
             let name = unsafe Array(words[2])
-            guard unsafe state.pointee.scripts.libraries.withLock({ $0.remove(name) }) else {
-                return out.error("ERR Library not found")
+            let isDone = changeLibraries(into: &out) {
+                $0.remove(name) ? nil : "ERR Library not found"
             }
-            out.ok()
+            if isDone { out.ok() }
         case "flush":
             guard
                 unsafe words.count == 2
                     || words.count == 3
                         && (words[2].isOption("sync") || words[2].isOption("async"))
             else { return out.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option") }
-            unsafe state.pointee.scripts.libraries.withLock { $0.removeAll() }
+            let isDone =
+                libraryTexts.isEmpty
+                || changeLibraries(into: &out) {
+                    $0.removeAll()
+                    return nil
+                }
+            guard isDone else { return }
             unsafe state.pointee.scripts.forgotten.add(1, ordering: .relaxed)
             out.ok()
         case "dump":
-            let texts = unsafe state.pointee.scripts.libraries.withLock { $0.all.map(\.text.bytes) }
-            unsafe FunctionDump.make(texts).withUnsafeBytes { unsafe out.bulk($0) }
+            unsafe RDBPayload.make(libraries: libraryTexts).withUnsafeBytes { unsafe out.bulk($0) }
         case "restore": restoreLibraries(words, into: &out)
-        case "kill": killScript(into: &out)
+        case "kill": killScript(isFunction: true, into: &out)
         case "stats":
             let all = unsafe state.pointee.scripts.libraries.withLock { $0.all }
             out.map(2)
             out.bulk("running_script")
-            out.null()
+            describeRunning(into: &out)
             out.bulk("engines")
             out.map(1)
             out.bulk("LUA")
@@ -61,6 +76,22 @@ extension Shard {
         }
     }
 
+    /// The function that has run for the longest time.
+    private func describeRunning(into out: inout RESPWriter) {
+        let oldest = unsafe state.pointee.scripts.runningFunctions.withLock { all in
+            all.values.min { $0.startedMs < $1.startedMs }
+        }
+        guard let oldest else { return out.null() }
+        out.map(3)
+        out.bulk("name")
+        unsafe oldest.words[1].withUnsafeBytes { unsafe out.bulk($0) }
+        out.bulk("command")
+        out.array(oldest.words.count)
+        for word in oldest.words { unsafe word.withUnsafeBytes { unsafe out.bulk($0) } }
+        out.bulk("duration_ms")
+        out.integer(max(0, Int(turn.nowMs) - Int(oldest.startedMs)))
+    }
+
     private func write(_ mistake: ScriptHeader.Mistake, into out: inout RESPWriter) {
         out.begin(error: "")
         out.add(mistake.text)
@@ -69,84 +100,51 @@ extension Shard {
 
     // MARK: Loading
 
-    /// Runs a library's text, which registers its functions, and keeps them.
-    private mutating func loadLibrary(
-        _ text: [UInt8], replaces: Bool
-    ) -> Result<FunctionLibrary, ScriptHeader.Mistake> {
-        switch readLibrary(text) {
-        case .failure(let mistake): return .failure(mistake)
-        case .success(let library):
-            let refusal = unsafe state.pointee.scripts.libraries.withLock {
-                $0.add(library, replaces: replaces)
-            }
-            if let refusal { return .failure(ScriptHeader.Mistake(refusal)) }
-            return .success(library)
+    var libraryTexts: [[UInt8]] { unsafe state.pointee.scripts.libraries.withLock { $0.texts } }
+
+    /// Whether a subcommand of FUNCTION changes the libraries. Those run on `librariesShard`.
+    func changesLibraries(_ words: RESPWords) -> Bool {
+        let name = unsafe words[1]
+        return unsafe name.isOption("load") || name.isOption("delete") || name.isOption("flush")
+            || name.isOption("restore")
+    }
+
+    /// The shard that has the record of all libraries.
+    mutating func librariesShard() -> Int {
+        unsafe FunctionLibraries.storedName.withUnsafeBytes {
+            unsafe shard(of: $0, in: ReservedTable.settings)
         }
     }
 
-    private mutating func readLibrary(
-        _ text: [UInt8]
-    ) -> Result<FunctionLibrary, ScriptHeader.Mistake> {
-        func failure(_ text: String) -> Result<FunctionLibrary, ScriptHeader.Mistake> {
-            .failure(ScriptHeader.Mistake(text))
+    /// Changes a copy of the libraries, logs it, and then puts it in force. `body` answers why it cannot
+    /// change them. False: the error has been written.
+    private mutating func changeLibraries(
+        into out: inout RESPWriter, _ body: (inout FunctionLibraries) -> String?
+    ) -> Bool {
+        var next = unsafe state.pointee.scripts.libraries.withLock { $0 }
+        if let refusal = body(&next) {
+            write(ScriptHeader.Mistake(refusal), into: &out)
+            return false
         }
-        guard text.count <= ScriptLimits.textBytesMax else {
-            return failure("ERR a library has at most 1 MiB")
+        // Other clients can call a function at once, so its record does not wait for a transaction's end.
+        let mark = store.logMark
+        store.logMark = LogMark()
+        defer { store.logMark = mark }
+        let isStored = unsafe FunctionLibraries.storedName.withUnsafeBytes { name in
+            unsafe RDBPayload.make(libraries: next.texts).withUnsafeBytes { bytes in
+                var context = RESPContext(table: ReservedTable.settings)
+                context.asker = .admin
+                let put = unsafe command(.put, name, context, value: Value(.bytes, bytes))
+                return write(put, context, nil, into: &out)
+            }
         }
-        let header: ScriptHeader
-        switch ScriptHeader.read(text, isLibrary: true) {
-        case .success(let read): header = read
-        case .failure(let mistake): return failure("ERR " + mistake.text)
-        }
-        guard let name = header.name else { return failure("ERR Library name was not given") }
-        guard ScriptHeader.isName(name) else {
-            return failure(
-                "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long"
-            )
-        }
-        let digits = ScriptMachine.name(of: text)
-        guard
-            let machine = unsafe ScriptMachine(owner: .system, forgotten: -1, countedIn: state)
-        else { return failure("\(Self.outOfRoom)") }
-        machine.begin(digits, version: 2)
-        machine.call(function: [])
-        var event = machine.run(text)
-        // Registering takes microseconds.
-        for _ in 0..<40 {
-            guard case .rests = event else { break }
-            event = machine.run()
-        }
-        guard case .ended = event else { return failure("ERR FUNCTION LOAD timeout") }
-        var parser = RESPReplyParser()
-        parser.feed(machine.reply)
-        guard case .reply(let reply) = parser.next() else {
-            return failure("ERR the library could not be read")
-        }
-        if case .error(let why) = reply { return failure(String(decoding: why, as: UTF8.self)) }
-        guard case .array(let rows) = reply, !rows.isEmpty else {
-            return failure("ERR No functions registered")
-        }
-        let functions = rows.compactMap { row -> FunctionLibrary.Function? in
-            guard case .array(let parts) = row, parts.count >= 3, case .bulk(let name) = parts[0],
-                case .array(let flags) = parts[2]
-            else { return nil }
-            var description: [UInt8]?
-            if case .bulk(let text) = parts[1] { description = text }
-            return FunctionLibrary.Function(
-                name: name, description: description,
-                flags: flags.compactMap { flag in
-                    if case .bulk(let text) = flag { return text }
-                    return nil
-                })
-        }
-        return .success(
-            FunctionLibrary(
-                name: Array(name.utf8), text: ScriptText(digits, text, header),
-                functions: functions.sorted { $0.name.lexicographicallyPrecedes($1.name) }))
+        let libraries = next
+        if isStored { unsafe state.pointee.scripts.libraries.withLock { $0 = libraries } }
+        return isStored
     }
 
     private mutating func restoreLibraries(_ words: RESPWords, into out: inout RESPWriter) {
-        guard let texts = unsafe FunctionDump.read(Array(words[2])) else {
+        guard let texts = try? unsafe RDBPayload.readLibraries(words[2]) else {
             return out.error("ERR DUMP payload version or checksum are wrong")
         }
         let isFlushing = unsafe words.count == 4 && words[3].isOption("flush")
@@ -161,23 +159,22 @@ extension Shard {
         }
         var read: [FunctionLibrary] = []
         for text in texts {
-            switch readLibrary(text) {
+            switch unsafe FunctionLibrary.read(text, state) {
             case .success(let library): read.append(library)
             case .failure(let mistake): return write(mistake, into: &out)
             }
         }
-        // All of them or none.
-        let libraries = read
-        let refusal = unsafe state.pointee.scripts.libraries.withLock { all -> String? in
-            var next = isFlushing ? FunctionLibraries() : all
-            for library in libraries {
-                if let refusal = next.add(library, replaces: isReplacing) { return refusal }
+        let isDone = changeLibraries(into: &out) { all in
+            if isFlushing { all.removeAll() }
+            for library in read {
+                if let refusal = all.add(library, replaces: isReplacing) {
+                    // Here Redis names a library without quotes.
+                    return refusal.filter { $0 != "'" }
+                }
             }
-            all = next
             return nil
         }
-        if let refusal { return write(ScriptHeader.Mistake(refusal), into: &out) }
-        out.ok()
+        if isDone { out.ok() }
     }
 
     // MARK: Listing
@@ -187,9 +184,12 @@ extension Shard {
         var pattern: Int?
         var place = 2
         while place < words.count {
-            if unsafe words[place].isOption("withcode") {
+            if !showsText, unsafe words[place].isOption("withcode") {
                 showsText = true
-            } else if unsafe words[place].isOption("libraryname"), place + 1 < words.count {
+            } else if pattern == nil, unsafe words[place].isOption("libraryname") {
+                guard place + 1 < words.count else {
+                    return out.error("ERR library name argument was not given")
+                }
                 place += 1
                 pattern = place
             } else {

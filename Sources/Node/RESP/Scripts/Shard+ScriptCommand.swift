@@ -33,7 +33,7 @@ extension Shard {
             unsafe state.pointee.scripts.texts.withLock { $0.flush() }
             unsafe state.pointee.scripts.forgotten.add(1, ordering: .relaxed)
             out.ok()
-        case "kill": killScript(into: &out)
+        case "kill": killScript(isFunction: false, into: &out)
         default: help(.script, into: &out)
         }
     }
@@ -57,11 +57,18 @@ extension Shard {
     }
 
     /// Ends all scripts that run and have not written. Each looks at the count at the end of its slice.
-    mutating func killScript(into out: inout RESPWriter) {
+    mutating func killScript(isFunction: Bool, into out: inout RESPWriter) {
         let running = unsafe state.pointee.scripts.running.load(ordering: .relaxed)
         let written = unsafe state.pointee.scripts.written.load(ordering: .relaxed)
         guard running > 0 else {
             return out.error("NOTBUSY No scripts in execution right now.")
+        }
+        let functions = unsafe state.pointee.scripts.runningFunctions.withLock { $0.count }
+        if isFunction, functions == 0 { return out.error(Self.busyScript) }
+        if !isFunction, functions >= running {
+            return out.error(
+                "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE."
+            )
         }
         guard running > written else {
             return out.error(

@@ -22,13 +22,8 @@ extension Shard {
     mutating func hasScript(
         _ facts: CommandFacts, _ words: RESPWords, into out: inout RESPWriter
     ) -> Bool {
-        guard let count = unsafe integer(words[2], into: &out) else { return false }
-        if count > words.count - 3 {
-            out.error("ERR Number of keys can't be greater than number of args")
-            return false
-        }
-        if count < 0 {
-            out.error("ERR Number of keys can't be negative")
+        if let mistake = Self.mistakeInKeyCount(facts.command, words) {
+            out.error(mistake)
             return false
         }
         switch findScript(facts.command, words) {
@@ -41,11 +36,33 @@ extension Shard {
         }
     }
 
+    private static func mistakeInKeyCount(_ command: RESPCommand, _ words: RESPWords)
+        -> StaticString?
+    {
+        guard let count = unsafe RESPNumber.integer(words[2]) else {
+            if command == .fcall || command == .fcallRO { return "ERR Bad number of keys provided" }
+            return notInteger
+        }
+        if count > words.count - 3 {
+            return "ERR Number of keys can't be greater than number of args"
+        }
+        if count < 0 { return "ERR Number of keys can't be negative" }
+        return nil
+    }
+
     /// What a command runs: a script, or a function of a library.
     private struct FoundScript {
         let text: ScriptText
         var function: FunctionLibrary.Function? = nil
         var mayWrite: Bool { function?.mayWrite ?? text.header.mayWrite }
+        var allowsOOM: Bool { function?.allowsOOM ?? text.header.allowsOOM }
+    }
+
+    /// Whether a command runs a script that has not promised to read only.
+    mutating func writesByScript(_ command: RESPCommand, _ words: RESPWords) -> Bool {
+        guard command.mayWriteByScript else { return false }
+        guard case .success(let found) = findScript(command, words) else { return true }
+        return found.mayWrite
     }
 
     private mutating func findScript(
@@ -130,7 +147,9 @@ extension Shard {
     mutating func locksDeclaredKeys(
         _ facts: CommandFacts, _ words: RESPWords, isAlone: Bool
     ) -> Bool {
-        guard case .success(let found) = findScript(facts.command, words) else { return true }
+        guard Self.mistakeInKeyCount(facts.command, words) == nil,
+            case .success(let found) = findScript(facts.command, words)
+        else { return true }
         if found.text.declaresKeys { return true }
         return isAlone && (!found.mayWrite || !facts.command.mayWriteByScript)
     }
@@ -192,7 +211,7 @@ extension Shard {
                 return false
             }
             let reply = run.calls == nil ? nil : unsafe takeReply(transaction, number)
-            if let reason = run.reasonToEnd(atMs: turn.nowMs) {
+            if let reason = run.reasonToEnd(entry.facts.command, words, atMs: turn.nowMs) {
                 return unsafe abandon(transaction, number, reason)
             }
             run.calls = nil
@@ -211,6 +230,9 @@ extension Shard {
             case .calls:
                 switch unsafe verdict(run, transaction) {
                 case .command(let facts):
+                    if unsafe state.pointee.desk.care.contains(.monitors) {
+                        showToMonitors(facts, run.machine.words, run.context, from: "lua")
+                    }
                     run.calls = facts
                     run.isSent = unsafe sendCommand(facts, of: run, transaction, number)
                     return false
@@ -248,6 +270,11 @@ extension Shard {
         _ entry: CommandQueue.Entry, _ words: RESPWords
     ) -> ScriptRun? {
         let command = entry.facts.command
+        // A script in a MULTI has not been checked yet.
+        if let mistake = Self.mistakeInKeyCount(command, words) {
+            unsafe transaction.pointee.replies[number] = Array("-\(mistake)\r\n".utf8)
+            return nil
+        }
         let found: FoundScript
         switch findScript(command, words) {
         case .success(let known): found = known
@@ -257,8 +284,14 @@ extension Shard {
         }
         let text = found.text
         // A text with a first line of its own says whether it writes.
-        if !command.mayWriteByScript, found.mayWrite, text.bytes.starts(with: Array("#!".utf8)) {
+        if !command.mayWriteByScript, found.mayWrite, text.hasHeader {
             let refusal = "-ERR Can not execute a script with write flag using *_ro command.\r\n"
+            unsafe transaction.pointee.replies[number] = Array(refusal.utf8)
+            return nil
+        }
+        if isOverMemoryMax(), text.hasHeader, found.mayWrite, !found.allowsOOM {
+            let refusal =
+                "-OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'\r\n"
             unsafe transaction.pointee.replies[number] = Array(refusal.utf8)
             return nil
         }
@@ -334,6 +367,8 @@ extension Shard {
             }
             flags = row.flags
         }
+        // It only shows a reply of each type.
+        if facts.command == .debug, unsafe words[1].isOption("protocol") { flags.remove(.noscript) }
         if flags.contains(.noscript) {
             return .refused("This Redis command is not allowed from script")
         }
@@ -343,8 +378,15 @@ extension Shard {
         if let refusal = userRefusal(facts, words, run.context) {
             return .answer(Array("-\(refusal)\r\n".utf8))
         }
-        if flags.contains(.write) || facts.command == .publish, !run.mayWrite {
+        if flags.contains(.write) || facts.command == .publish || facts.command == .spublish
+            || facts.command == .pfcount, !run.mayWrite
+        {
             return .refused("Write commands are not allowed from read-only scripts.")
+        }
+        // A script that has written goes on, and one with a first line was judged at its start.
+        if flags.contains(.denyoom), isOverMemoryMax(), !run.hasWritten, !run.text.hasHeader {
+            return .answer(
+                Array("-OOM command not allowed when used memory > 'maxmemory'.\r\n".utf8))
         }
         guard hasStorableKeys(facts, words) else { return .refused("a key is 1 to 1024 bytes") }
         for place in 1..<words.count where unsafe words[place].count > settings.valueBytesMax {

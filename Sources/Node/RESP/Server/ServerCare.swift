@@ -30,6 +30,8 @@ struct ServerCare: OptionSet {
     let slowUs = Atomic<Int>(10_000)
     /// The threshold for events of LATENCY, in milliseconds; 0: off.
     let latencyMs = Atomic<Int>(0)
+    /// `busy-reply-threshold`: a script is overdue after so many milliseconds; 0: never.
+    let busyMs = Atomic<Int>(5000)
     let tunables = Guarded(Tunables())
     let slowLog = Guarded(SlowLog())
     let latencies = Guarded(Latencies())
@@ -56,6 +58,8 @@ struct ServerCare: OptionSet {
                 Int($0.number("latency-monitor-threshold")), Int($0.number("slowlog-max-len"))
             )
         }
+        busyMs.store(
+            Int(tunables.withLock { $0.number("busy-reply-threshold") }), ordering: .relaxed)
         slowUs.store(slow, ordering: .relaxed)
         latencyMs.store(latency, ordering: .relaxed)
         set(.timesAll, slow >= 0 && slow < Self.measuredUsMin)

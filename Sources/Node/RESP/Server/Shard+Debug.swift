@@ -88,7 +88,7 @@ extension Shard {
         case .string(let bytes): all.append(ValueDigest(bytes))
         case .list(let elements): for element in elements { all.append(ValueDigest(element)) }
         case .set(let members): for member in members { all.add(ValueDigest(member)) }
-        case .hash(let parts):
+        case .hash(let parts, _):
             for place in stride(from: 0, to: parts.count, by: 2) {
                 var one = ValueDigest(parts[place])
                 one.append(ValueDigest(parts[place + 1]))

@@ -16,7 +16,7 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords
     ) -> Care {
         let resp = unsafe resp
-        if care.contains(.paused), unsafe isPaused(session, facts) {
+        if care.contains(.paused), unsafe isPaused(session, facts, words) {
             // What was copied from the input cannot be tried again.
             if unsafe resp.pointee.mustSend {
                 unsafe resp.pointee.out.error("ERR the node is paused, try again")
@@ -61,7 +61,8 @@ extension Shard {
         return !queue.isBroken && queue.entries.contains { $0.facts.flags.contains(.denyoom) }
     }
 
-    private mutating func isOverMemoryMax() -> Bool {
+    mutating func isOverMemoryMax() -> Bool {
+        guard unsafe state.pointee.desk.care.contains(.narrowMemory) else { return false }
         let used = unsafe (0..<state.pointee.shardCount).reduce(0) {
             unsafe $0 + Int(state.pointee.figures[$1].tally.keyspaceBytes)
         }
@@ -70,8 +71,8 @@ extension Shard {
 
     // MARK: CLIENT PAUSE
 
-    private func isPaused(
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
+    private mutating func isPaused(
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
         let desk = unsafe state.pointee.desk
         guard turn.nowMs < desk.pausedUntilMs.load(ordering: .relaxed) else {
@@ -81,12 +82,18 @@ extension Shard {
         // Who has paused the node has to be able to end it.
         if facts.command == .client || facts.command == .info { return false }
         if desk.pausesReads.load(ordering: .relaxed) { return true }
+        guard let queue = unsafe session.pointee.queue else { return isPausedWrite(facts, words) }
+        guard facts.command == .exec else { return false }
+        return queue.entries.indices.contains { number in
+            queue.withWords(number) { isPausedWrite(queue.entries[number].facts, $0) }
+        }
+    }
+
+    private mutating func isPausedWrite(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
         switch facts.command {
-        case .exec: return unsafe session.pointee.queue?.writes ?? false
-        case .pfcount, .publish, .spublish: return true
-        default:
-            let writes = facts.flags.contains(.write) || facts.command.mayWriteByScript
-            return unsafe writes && session.pointee.queue == nil
+        case .pfcount, .publish, .spublish: true
+        case .function: changesLibraries(words)
+        default: facts.flags.contains(.write) || writesByScript(facts.command, words)
         }
     }
 
@@ -188,10 +195,17 @@ extension Shard {
             }
         }
         if facts.command == .monitor || facts.command == .reset || facts.command == .quit { return }
+        let (context, address) = unsafe (session.pointee.context, session.pointee.address)
+        showToMonitors(facts, words, context, from: "\(address)")
+    }
+
+    mutating func showToMonitors(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, from sender: String
+    ) {
         let micros = "\(turn.wallMs % 1000)000"
         let zeros = String(repeating: "0", count: 6 - micros.count)
         var text = "+\(turn.wallMs / 1000).\(zeros)\(micros) "
-        text += "[\(unsafe session.pointee.context.database) \(unsafe session.pointee.address)]"
+        text += "[\(context.database) \(sender)]"
         var bytes = Array(text.utf8)
         for word in Self.withoutSecrets(facts, words) {
             bytes += Array(" \"".utf8)
@@ -200,7 +214,8 @@ extension Shard {
         }
         bytes += [0x0D, 0x0A]
         guard let publish = unsafe Self.facts(.publish, resp) else { return }
-        var context = unsafe session.pointee.context
+        var context = context
+        context.transaction = 0
         context.step = .monitor
         PackedCommand([Array("monitor".utf8), bytes]).withWords { words in
             for shard in unsafe 0..<state.pointee.shardCount where shard != number {

@@ -154,7 +154,8 @@ public struct CommandArgument: Equatable, Sendable {
         case "unix-time-seconds", "unix-time-milliseconds": .unixTime
         case "seconds", "milliseconds", "index", "count", "start", "stop", "end", "offset",
             "increment", "decrement", "destination-db", "cursor", "rank", "num-matches", "len",
-            "numreplicas", "timeout", "protover", "client-id", "slot", "port":
+            "numreplicas", "timeout", "protover", "client-id", "slot", "port", "numkeys",
+            "numfields":
             .integer
         default: .string
         }

@@ -71,9 +71,45 @@ extension CommandTable {
             "O(N) for N fields answered"),
         CommandRow(
             .hscan, -3, [.readonly], .one, .hash, "2.8.0",
-            "key cursor [MATCH pattern] [COUNT count]",
+            "key cursor [MATCH pattern] [COUNT count] [NOVALUES]",
             "Some fields of a hash and where to go on.",
             "O(1) for each call"),
+        CommandRow(
+            .hexpire, -6, [.write, .denyoom, .fast], .one, .hash, "7.4.0",
+            "key seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+            "Gives fields a time to live in seconds.", "O(N) for N fields"),
+        CommandRow(
+            .hpexpire, -6, [.write, .denyoom, .fast], .one, .hash, "7.4.0",
+            "key milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+            "Gives fields a time to live in milliseconds.", "O(N) for N fields"),
+        CommandRow(
+            .hexpireat, -6, [.write, .denyoom, .fast], .one, .hash, "7.4.0",
+            "key unix-time-seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+            "Makes fields expire at a time in seconds since 1970.", "O(N) for N fields"),
+        CommandRow(
+            .hpexpireat, -6, [.write, .denyoom, .fast], .one, .hash, "7.4.0",
+            "key unix-time-milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+            "Makes fields expire at a time in milliseconds since 1970.", "O(N) for N fields"),
+        CommandRow(
+            .httl, -5, [.readonly, .fast], .one, .hash, "7.4.0",
+            "key FIELDS numfields field [field ...]",
+            "The seconds that fields have left.", "O(N) for N fields"),
+        CommandRow(
+            .hpttl, -5, [.readonly, .fast], .one, .hash, "7.4.0",
+            "key FIELDS numfields field [field ...]",
+            "The milliseconds that fields have left.", "O(N) for N fields"),
+        CommandRow(
+            .hexpiretime, -5, [.readonly, .fast], .one, .hash, "7.4.0",
+            "key FIELDS numfields field [field ...]",
+            "When fields expire, in seconds since 1970.", "O(N) for N fields"),
+        CommandRow(
+            .hpexpiretime, -5, [.readonly, .fast], .one, .hash, "7.4.0",
+            "key FIELDS numfields field [field ...]",
+            "When fields expire, in milliseconds since 1970.", "O(N) for N fields"),
+        CommandRow(
+            .hpersist, -5, [.write, .fast], .one, .hash, "7.4.0",
+            "key FIELDS numfields field [field ...]",
+            "Removes the time to live of fields.", "O(N) for N fields"),
     ]
 
     static let sets: [CommandRow] = [
@@ -191,13 +227,13 @@ extension CommandTable {
             "The scores of many members.",
             "O(N) for N members"),
         CommandRow(
-            .zrank, 3, [.readonly, .fast], .one, .sortedSet, "2.0.0",
-            "key member",
+            .zrank, -3, [.readonly, .fast], .one, .sortedSet, "2.0.0",
+            "key member [WITHSCORE]",
             "How many members have a lower score.",
             "O(log(N))"),
         CommandRow(
-            .zrevrank, 3, [.readonly, .fast], .one, .sortedSet, "2.0.0",
-            "key member",
+            .zrevrank, -3, [.readonly, .fast], .one, .sortedSet, "2.0.0",
+            "key member [WITHSCORE]",
             "How many members have a higher score.",
             "O(log(N))"),
         CommandRow(

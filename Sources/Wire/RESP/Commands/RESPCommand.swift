@@ -18,6 +18,7 @@ public enum RESPCommand: String, CaseIterable, Sendable, BitwiseCopyable {
     // Hashes.
     case hset, hsetnx, hget, hmget, hmset, hgetall, hdel, hexists, hlen, hkeys, hvals, hincrby
     case hincrbyfloat, hstrlen, hrandfield, hscan
+    case hexpire, hpexpire, hexpireat, hpexpireat, httl, hpttl, hexpiretime, hpexpiretime, hpersist
     // Sets.
     case sadd, srem, smembers, sismember, smismember, scard, spop, srandmember, smove, sscan
     case sinter, sintercard, sinterstore, sunion, sunionstore, sdiff, sdiffstore

@@ -1,0 +1,88 @@
+import Invariant
+
+/// Removes the fields of hashes whose time is over.
+///
+/// As with a whole record, every replica and every replay comes to the same result by itself. So the
+/// removal is not logged, and the record keeps its stamp. Its version grows by one for each field, in
+/// however many steps the fields go.
+extension Keyspace {
+    public var hasExpiringFields: Bool { mutating get { nextFieldEndMs != .max } }
+
+    /// The hash with this hash of its key, if it is there now and has a field with an end.
+    public mutating func expiringHash(_ hash: UInt64, at now: Int64) -> Record? {
+        let ref = withEnds(hash)
+        return ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
+    }
+
+    /// The hash of a key that may have expired fields. It stays the first until `scheduleFields` is
+    /// called for it.
+    public mutating func nextDueFields(at now: Int64) -> UInt64? {
+        nextFieldEndMs <= now ? unsafe fieldSchedule.pointee.first?.hash : nil
+    }
+
+    /// Schedules a key for its earliest field, but not before `notBeforeMs`.
+    public mutating func scheduleFields(_ hash: UInt64, notBeforeMs: Int64, at now: Int64) {
+        if let record = expiringHash(hash, at: now) {
+            let dueMs = max(notBeforeMs, unsafe Members(record.value).earliestEndMs)
+            unsafe fieldSchedule.pointee.set(hash, dueMs: dueMs)
+        } else {
+            unsafe fieldSchedule.pointee.remove(hash)
+        }
+        measureSchedule()
+    }
+
+    /// Removes fields that the caller has found expired; `removals` names each of them once. The key's
+    /// bytes must not lie in the arena. False: there was no memory for the smaller hash.
+    public mutating func expireFields(
+        _ key: Key, _ removals: borrowing MemberEdits, at now: Int64
+    ) -> Bool {
+        begin(expecting: 0)
+        let ref = unsafe index.find(key.hash, key.table, key.bytes)
+        invariant(ref != 0 && !records[ref].isTombstone, "fields of no hash have expired")
+        var head = records[ref].head
+        head.version = min(head.version + UInt64(removals.count), Record.versionMax)
+        let made = unsafe change(removals.bytes, head, key, over: ref, records[ref])
+        guard made.ref != 0 else { return false }
+        if made.isEmpty {
+            let tombstone = bury(
+                made.ref, key.hash, version: head.version, stamp: head.stamp, at: now)
+            note(.expired, tombstone, version: head.version, stamp: head.stamp, logged: false)
+            return true
+        }
+        note(.updated, records[made.ref], version: head.version, stamp: head.stamp, logged: false)
+        var splice = ListSplice.none
+        unsafe splice.inserted = removals.bytes
+        spliced = SplicedChange(position: 0, base: head.stamp, splice: splice)
+        return true
+    }
+
+    /// Called after every write of a hash.
+    @inline(never)
+    mutating func awaitFields(of ref: Ref, _ hash: UInt64) {
+        let dueMs = unsafe Members(records[ref].value).earliestEndMs
+        guard dueMs != 0 else { return }
+        if let known = unsafe fieldSchedule.pointee.dueMs(of: hash) {
+            if known <= dueMs { return }
+        } else {
+            // A hash that is deleted or overwritten leaves its entry. More of those go than entries come.
+            for _ in 0..<3 {
+                guard let other = unsafe fieldSchedule.pointee.nextInRotation() else { break }
+                if withEnds(other.hash) == 0 { unsafe fieldSchedule.pointee.remove(other.hash) }
+            }
+        }
+        unsafe fieldSchedule.pointee.set(hash, dueMs: dueMs)
+        measureSchedule()
+    }
+
+    private mutating func withEnds(_ hash: UInt64) -> Ref {
+        index.find(hash: hash) { record in
+            guard !record.isTombstone, record.kind == .hash else { return false }
+            return unsafe Members(record.value).earliestEndMs != 0
+        }
+    }
+
+    private mutating func measureSchedule() {
+        nextFieldEndMs = unsafe fieldSchedule.pointee.first?.dueMs ?? .max
+        scheduleBytes = unsafe fieldSchedule.pointee.count * FieldSchedule.entryBytes
+    }
+}

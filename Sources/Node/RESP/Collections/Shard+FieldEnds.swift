@@ -1,0 +1,172 @@
+import Keyspace
+import Machine
+import Wire
+
+/// Fields of a hash with a time to live of their own: HEXPIRE, HTTL, HPERSIST and their like, with the
+/// replies of Redis 7.4.
+extension Shard {
+    /// The latest end that Redis takes, in the year 4199.
+    private static var fieldEndMsMax: Int64 { 1 << 46 - 1 }
+
+    /// What these commands answer for a field, if not a time.
+    private enum FieldReply: Int {
+        case missing = -2
+        case endless, unchanged, changed, deleted
+    }
+
+    // MARK: Before a command
+
+    /// The record of a key, if it is a hash with an expired field.
+    mutating func hashWithExpired(_ name: UnsafeRawBufferPointer, _ table: TableNumber) -> Record? {
+        guard store.keyspace.hasExpiringFields else { return nil }
+        let key = unsafe Key(table, name, store.keyspace.hashing)
+        guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind == .hash,
+            unsafe Members(record.value).hasExpired(at: turn.wallMs)
+        else { return nil }
+        return record
+    }
+
+    /// Removes the expired fields that a command could meet. Where millions have expired, a command about
+    /// a few does not wait for all; one about all has become a long command, and has waited already.
+    @inline(never)
+    mutating func expireFields(before facts: CommandFacts, _ words: RESPWords, _ table: TableNumber)
+    {
+        repeat {
+            guard let record = unsafe hashWithExpired(words[1], table),
+                expireFields(of: record) == .more
+            else { return }
+        } while facts.flags.contains(.walks)
+        for place in 2..<words.count {
+            guard let record = unsafe hashWithExpired(words[1], table) else { return }
+            if let field = unsafe Members(record.value).find(words[place]),
+                field.isExpired(at: turn.wallMs)
+            {
+                _ = expire([field], of: record)
+            }
+        }
+    }
+
+    // MARK: Commands
+
+    /// HEXPIRE, HPEXPIRE, HEXPIREAT and HPEXPIREAT.
+    mutating func setFieldEnds(
+        _ command: RESPCommand, _ words: RESPWords, _ context: RESPContext,
+        into out: inout RESPWriter
+    ) {
+        guard let fields = unsafe lookMembers(words[1], .hash, context, into: &out),
+            let time = unsafe integer(words[2], into: &out)
+        else { return }
+        guard time >= 0 else { return out.error("ERR invalid expire time, must be >= 0") }
+        let unitMs: Int64 = command == .hexpire || command == .hexpireat ? 1000 : 1
+        let fromMs = command == .hexpire || command == .hpexpire ? turn.wallMs : 0
+        guard time <= (Self.fieldEndMsMax - fromMs) / unitMs else {
+            return badExpiry(command, into: &out)
+        }
+        let endMs = fromMs + time * unitMs
+        let option = unsafe words[3]
+        let (ifEndless, ifEnding) = unsafe (option.isOption("nx"), option.isOption("xx"))
+        let (ifLater, ifEarlier) = unsafe (option.isOption("gt"), option.isOption("lt"))
+        guard
+            let places = Self.fieldPlaces(
+                words, from: ifEndless || ifEnding || ifLater || ifEarlier ? 4 : 3,
+                badCount: "ERR Parameter `numFields` should be greater than 0", into: &out)
+        else { return }
+        let isOver = endMs <= turn.wallMs
+        changeEnds(fields, words, places, context, to: isOver ? nil : endMs, into: &out) { old in
+            let oldMs = old == 0 ? Int64.max : old
+            if ifEndless && old != 0 || ifEnding && old == 0 { return .unchanged }
+            if ifLater && endMs <= oldMs || ifEarlier && endMs >= oldMs { return .unchanged }
+            return isOver ? .deleted : .changed
+        }
+    }
+
+    mutating func persistFields(
+        _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
+    ) {
+        guard let fields = unsafe lookMembers(words[1], .hash, context, into: &out),
+            let places = Self.fieldPlaces(words, from: 2, into: &out)
+        else { return }
+        changeEnds(fields, words, places, context, to: 0, into: &out) {
+            $0 == 0 ? .endless : .changed
+        }
+    }
+
+    /// HTTL, HPTTL, HEXPIRETIME and HPEXPIRETIME.
+    mutating func readFieldEnds(
+        _ command: RESPCommand, _ words: RESPWords, _ context: RESPContext,
+        into out: inout RESPWriter
+    ) {
+        guard let fields = unsafe lookMembers(words[1], .hash, context, into: &out),
+            let places = Self.fieldPlaces(words, from: 2, into: &out)
+        else { return }
+        let unitMs: Int64 = command == .httl || command == .hexpiretime ? 1000 : 1
+        let fromMs = command == .httl || command == .hpttl ? turn.wallMs : 0
+        out.array(places.count)
+        for place in places {
+            switch unsafe fields.find(words[place])?.endMs {
+            case nil: out.integer(FieldReply.missing.rawValue)
+            case 0?: out.integer(FieldReply.endless.rawValue)
+            case let endMs?: out.integer((endMs - fromMs - 1) / unitMs + 1)
+            }
+        }
+    }
+
+    /// The places of the fields in `FIELDS numfields field…`. nil: the error has been written.
+    private static func fieldPlaces(
+        _ words: RESPWords, from place: Int,
+        badCount: StaticString = "ERR Number of fields must be a positive integer",
+        into out: inout RESPWriter
+    ) -> Range<Int>? {
+        guard unsafe words[place].isOption("fields") else {
+            out.error("ERR Mandatory argument FIELDS is missing or not at the right position")
+            return nil
+        }
+        guard let count = unsafe RESPNumber.integer(words[place + 1]), count > 0 else {
+            out.error(badCount)
+            return nil
+        }
+        guard count == words.count - place - 2 else {
+            out.error("ERR The `numfields` parameter must match the number of arguments")
+            return nil
+        }
+        return (place + 2)..<words.count
+    }
+
+    /// Gives an end to the fields that `decide` chooses by their old end. Without one it deletes them.
+    private mutating func changeEnds(
+        _ fields: Members, _ words: RESPWords, _ places: Range<Int>, _ context: RESPContext,
+        to endMs: Int64?, into out: inout RESPWriter, _ decide: (Int64) -> FieldReply
+    ) {
+        guard unsafe mayOverwrite(words[1], context) else { return out.error(Self.noPermission) }
+        var chosen: [Member] = []
+        // A field that is named again has its new end already.
+        var addresses = Set<Int>()
+        var bytes = 0
+        let replies = places.map { place -> FieldReply in
+            guard let field = unsafe fields.find(words[place]) else { return .missing }
+            let address = unsafe Int(bitPattern: field.name.baseAddress)
+            if addresses.contains(address) { return endMs.map(decide) ?? .missing }
+            let reply = decide(field.endMs)
+            guard reply == .changed || reply == .deleted else { return reply }
+            addresses.insert(address)
+            chosen.append(field)
+            bytes += unsafe MemberEdits.bytesMax(name: field.name.count, value: field.value.count)
+            return reply
+        }
+        if !chosen.isEmpty {
+            var edits = unsafe MemberEdits(in: editsRoom(bytes))
+            for field in chosen {
+                if let endMs {
+                    unsafe edits.put(field.name, field.value, endMs: endMs)
+                } else {
+                    unsafe edits.remove(field.name)
+                }
+            }
+            let event: KeyEvent = endMs == nil ? .hdel : endMs == 0 ? .hpersist : .hexpire
+            guard unsafe edit(words[1], context, .hash, edits, event, into: &out) != nil
+            else { return }
+        }
+        out.array(replies.count)
+        for reply in replies { out.integer(reply.rawValue) }
+    }
+}
