@@ -15,8 +15,8 @@ taskset -c 0 "$binary" 127.0.0.1:6671 --dir "$work/data" --shards 1 \
     --tls-cert "$work/cert.pem" --tls-key "$work/key.pem" 2>"$work/log" &
 node=$!
 for _ in $(seq 100); do curl -sf http://127.0.0.1:6671/ready >/dev/null && break; sleep 0.1; done
-token=$(curl -s -d '{"secret":"a long secret"}' http://127.0.0.1:6671/auth/bench | sed 's/.*"token":"\([^"]*\).*/\1/')
-curl -sf -X PUT -H "Authorization: Bearer $token" -d '{"value":"a value of some length"}' \
+token=$(curl -s --json '{"secret":"a long secret"}' http://127.0.0.1:6671/auth/bench | sed 's/.*"token":"\([^"]*\).*/\1/')
+curl -sf -X PUT -H "Authorization: Bearer $token" --json '{"value":"a value of some length"}' \
     http://127.0.0.1:6671/t/key/a >/dev/null
 reply=$(curl -s http://127.0.0.1:6671/t/key/a)
 

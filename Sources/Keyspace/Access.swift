@@ -60,6 +60,9 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
     @inlinable public var mayAdminister: Bool { isAdmin && grants == 0 }
 
     /// The same asker with further rights.
+    /// Signed in, and no admin.
+    public var isOrdinaryUser: Bool { isSignedIn && !mayAdminister }
+
     @inlinable public func adding(_ more: Rights) -> Asker {
         Asker(principal, rights.union(more), grants: grants)
     }

@@ -27,6 +27,12 @@ import Testing
         )
     }
 
+    @Test func `a user cannot hold others up by restoring a large collection`() throws {
+        let alice = try TableNode.shared(NodeShape.few[0]).asAliceOverRESP()
+        let payload = "\u{2}" + String(repeating: "a", count: 70_000)
+        #expect(try alice.ask("RESTORE", "restored", "0", payload).contains("at most 64 KiB"))
+    }
+
     @Test func `an estimate of infinity does not end the node`() throws {
         let server = try Server.start()
         let redis = try RESPCaller(server)

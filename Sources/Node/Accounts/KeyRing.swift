@@ -1,3 +1,4 @@
+import Synchronization
 import Identity
 import Keyspace
 import Machine
@@ -36,6 +37,8 @@ final class KeyRing: Sendable {
     }
 
     private let state = Guarded(State())
+    /// Whether `takeUnsaved` may find something. A shard asks each second, without the lock.
+    let hasUnsaved = Atomic(false)
     private let grants: GrantRegistry
 
     init(_ grants: GrantRegistry) { self.grants = grants }
@@ -155,6 +158,7 @@ final class KeyRing: Sendable {
             if kept.savedAtMs + Self.savedEveryMs <= nowMs {
                 kept.savedAtMs = nowMs
                 state.toSave.insert(id)
+                hasUnsaved.store(true, ordering: .relaxed)
             }
             state.keys[id] = kept
         }
@@ -165,6 +169,7 @@ final class KeyRing: Sendable {
         state.withLock { state in
             let ids = state.toSave.prefix(most)
             state.toSave.subtract(ids)
+            hasUnsaved.store(!state.toSave.isEmpty, ordering: .relaxed)
             return ids.compactMap { state.keys[$0]?.key }
         }
     }

@@ -118,6 +118,7 @@ extension Shard {
         let table = http.plainTable.number
         let isPublic = store.tables[table].rules.read == .open
         let requestsMax = line.turnRequests
+        var shown = ShownOwner()
 
         var writer = unsafe ByteWriter(mail.deferBuffer, capacity: 0)
         var used = 0
@@ -190,7 +191,10 @@ extension Shard {
                 guard
                     let record = unsafe store.keyspace.get(
                         key, near: read.pointee.record, at: turn.wallMs),
-                    unsafe isPublic || isShown(name, of: record.owner, to: read.pointee.section),
+                    unsafe isPublic
+                        || (shown.section == read.pointee.section
+                            && shown.owner == record.owner.rawValue)
+                        || isShown(name, of: record.owner, to: read.pointee.section, &shown),
                     let size = plainSize(record)
                 else { break answering }
                 // Taken only now, and only for a reply that fits: a block without bytes would be
@@ -225,13 +229,19 @@ extension Shard {
     /// Not inlined: most tables are open, and the loop over their reads is faster without it.
     @inline(never)
     private mutating func isShown(
-        _ key: UnsafeRawBufferPointer, of owner: RecordOwner, to section: HTTPHeadMemo.Section
+        _ key: UnsafeRawBufferPointer, of owner: RecordOwner, to section: HTTPHeadMemo.Section,
+        _ shown: inout ShownOwner
     ) -> Bool {
         guard
             let asker = http.callers.asker(
                 section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)
         else { return false }
-        return unsafe reading(http.plainTable.number, asker).covers(key, of: owner)
+        let access = reading(http.plainTable.number, asker)
+        guard unsafe access.covers(key, of: owner) else { return false }
+        if !access.reach.contains(.onlyNamed) {
+            shown = ShownOwner(section: section, owner: owner.rawValue)
+        }
+        return true
     }
 
     /// Whether there is room for another reply. Replies behind a pending one are kept up to a
@@ -284,6 +294,12 @@ extension Shard {
             version: record.version, stamp: record.stamp, to: answer + headCount)
         unsafe RecordText.writePlain(record, owner: http.plainOwner.name, to: body)
     }
+}
+
+/// Within one pipeline: the sender of this section may see all records of this owner.
+private struct ShownOwner {
+    var section = HTTPHeadMemo.Section.none
+    var owner: UInt32?
 }
 
 /// A read in a pipeline that was parsed and not yet answered: its position in the input.

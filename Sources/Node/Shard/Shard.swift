@@ -234,7 +234,9 @@ import Wire
             rateCommands(overS: second - turn.dateSecond, atS: second)
             turn.dateSecond = second
             figures.isMeasured = false
-            if number == 0, !isLoading { saveKeyUses() }
+            if number == 0, !isLoading, accounts.keyRing.hasUnsaved.load(ordering: .relaxed) {
+                saveKeyUses()
+            }
             turn.date = HTTPDate(epochSeconds: second)
             http.okHead = ReplyTemplate(date: turn.date)
         }

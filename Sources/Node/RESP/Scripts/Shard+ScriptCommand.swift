@@ -47,7 +47,7 @@ extension Shard {
             return out.endLine()
         }
         // A user's script may be dropped like one of EVAL: else one user could fill the store for all.
-        switch addScript(text, isLoaded: asker.mayAdminister || !asker.isSignedIn) {
+        switch addScript(text, isLoaded: !asker.isOrdinaryUser) {
         case .success(let known): unsafe known.name.digits.withUnsafeBytes { unsafe out.bulk($0) }
         case .failure(let mistake):
             out.begin(error: "")
