@@ -22,7 +22,7 @@ def slab():
 def listen(secure):
     raw = socket.create_connection(("127.0.0.1", port))
     line = context.wrap_socket(raw) if secure else raw
-    line.sendall(b"GET /subscribe?topic=default/idle HTTP/1.1\r\nHost: a\r\nAccept: text/event-stream\r\n\r\n")
+    line.sendall(b"GET /subscribe?topic=default/idle HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
     while (b": hi" if is_nchan else b"retry") not in line.recv(4096):
         pass
     line.setblocking(False)

@@ -59,10 +59,10 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
     /// topics is for those topics only.
     @inlinable public var mayAdminister: Bool { isAdmin && grants == 0 }
 
-    /// The same asker with further rights.
     /// Signed in, and no admin.
     public var isOrdinaryUser: Bool { isSignedIn && !mayAdminister }
 
+    /// The same asker with further rights.
     @inlinable public func adding(_ more: Rights) -> Asker {
         Asker(principal, rights.union(more), grants: grants)
     }

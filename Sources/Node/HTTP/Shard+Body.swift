@@ -53,7 +53,7 @@ extension Shard {
         let block = isShort ? takeInputBlock() : nil
         let memory: UnsafeMutableRawPointer
         if let block {
-            unsafe memory = unsafe UnsafeMutableRawPointer(transport.pool.bytes(of: block))
+            unsafe memory = unsafe UnsafeMutableRawPointer(start(ofInputBlock: block))
         } else {
             unsafe memory = .allocate(byteCount: bodyPlace, alignment: 16)
         }

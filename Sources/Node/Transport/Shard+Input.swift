@@ -155,6 +155,10 @@ extension Shard {
         return block
     }
 
+    func start(ofInputBlock block: UInt32) -> UnsafeMutablePointer<UInt8> {
+        unsafe transport.pool.bytes(of: block)
+    }
+
     mutating func releaseInputBlock(_ block: UInt32) {
         transport.pool.give(block)
         transport.inputBlocks -= 1

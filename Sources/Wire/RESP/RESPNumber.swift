@@ -52,6 +52,17 @@ public enum RESPNumber {
             return unsafe body(
                 UnsafeRawBufferPointer(start: word.utf8Start, count: word.utf8CodeUnitCount))
         }
+        // Most scores are whole, and printf would take longer than all the rest of a ZRANGE.
+        if abs(value) < 0x1p53, Double(Int(value)).bitPattern == value.bitPattern {
+            var digits = InlineArray<24, UInt8>(repeating: 0)
+            var span = digits.mutableSpan
+            return unsafe span.withUnsafeMutableBufferPointer { place in
+                var writer = unsafe ByteWriter(
+                    place.baseAddress.unsafelyUnwrapped, capacity: place.count)
+                writer.write(decimal: Int(value))
+                unsafe body(UnsafeRawBufferPointer(writer.written))
+            }
+        }
         unsafe printed("%.17g", [value], roomFor: 64, body)
     }
 
