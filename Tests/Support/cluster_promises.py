@@ -209,6 +209,7 @@ def a_node_with_other_rules_or_its_own_accounts_cannot_join(nodes, spare):
 @LONG.append
 def a_value_too_long_to_travel_is_refused(nodes, spare):
     nodes[0].redis("RPUSH", "huge", "x" * 6_000_000)
+    settle(nodes)
     same("in a cluster" in refused(nodes[1], "RPUSH", "huge", "x" * 6_000_000), True)
     same(nodes[2].redis("LPOP", "huge"), "x" * 6_000_000)
 

@@ -160,10 +160,12 @@ import Synchronization
     }
 
     func takeForThread() -> [ForThread] {
-        if isThreadCalled.exchange(false, ordering: .acquiringAndReleasing) {
-            // Whoever has set the flag writes, so this ends soon.
+        if isThreadCalled.load(ordering: .acquiring) {
+            // The shard that has set the flag writes once, so this ends soon. The flag stays set until
+            // then: a read that took two writes would leave the next read waiting for ever.
             var count: UInt64 = 0
             _ = unsafe read(waker.descriptor, &count, 8)
+            _ = isThreadCalled.exchange(false, ordering: .acquiringAndReleasing)
         }
         return thread.withLock { parcels in
             let taken = parcels
