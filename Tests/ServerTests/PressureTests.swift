@@ -47,7 +47,7 @@ import Testing
                 repeating: "GET /_test/bytes?n=8000 HTTP/1.1\r\nHost: t\r\n\r\n", count: 2000
             ).utf8)
         var deaf: [Client] = []
-        for _ in 0..<100 {
+        for _ in 0..<160 {
             let client = try server.connect(receiveBuffer: 4096)
             _ = try client.sendWhatFits(requests)
             deaf.append(client)
@@ -56,7 +56,7 @@ import Testing
         #expect(
             becomes(everyMs: 100) {
                 let open = try? server.ask("GET", "/metrics").json?["connections"]?["open"]?.int
-                return (open ?? 99) < deaf.count
+                return (open ?? .max) < deaf.count
             }, "nobody was closed")
         _ = try RESPCaller(server).ask("RPUSH", "list", "element")
         #expect(RESPCaller.text(try waiting.hear()) == "[list element]")

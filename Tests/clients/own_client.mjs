@@ -102,7 +102,7 @@ export async function run({ client, node, direct, control }) {
     async 'reaches the present state, and delivers only what changed, after drains, kills and cuts'() {
       for (const [name, value] of [['r1', 1], ['r2', 2], ['r3', 3]]) await put(key(name), value, { token })
       const all = listener(`/${table}/subscribe?prefix=r`)
-      await all.until('+r3=3')
+      for (const first of ['+r1=1', '+r2=2', '+r3=3']) await all.until(first)
       let round = 10
       for (const trouble of ['drain', 'kill', 'cut']) {
         all.events.length = 0

@@ -64,7 +64,8 @@ def run(node, trouble):
         for name in ["r1", "r2", "r3"]:
             put(key(name), 0, token)
         everything = Listener(f"/{table}/subscribe?prefix=r")
-        everything.until("+r3=0")
+        for name in ["r1", "r2", "r3"]:
+            everything.until(f"+{name}=0")
         for number, what in enumerate(["drain", "kill", "cut"], start=1):
             everything.events.clear()
             trouble([what])

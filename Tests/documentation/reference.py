@@ -33,7 +33,7 @@ KEY=$(curl -s -H "Authorization: Bearer $TOKEN" --json '{{"name":"my program"}}'
 def answer_to(place, language, source, is_stream, is_text):
     if language == "Shell":
         ended = subprocess.run(
-            ["timeout", "1", "bash", "-c", SETUP[language] + source] if is_stream
+            ["timeout", "2", "bash", "-c", SETUP[language] + source] if is_stream
             else ["bash", "-c", SETUP[language] + source], cwd=place.folder, env=place.environment,
             capture_output=True, text=True)
         text = ended.stdout
@@ -41,7 +41,7 @@ def answer_to(place, language, source, is_stream, is_text):
         if source.startswith("await "):
             source = f"console.log(JSON.stringify({source}))"
         text = place.play("js", SETUP[language] + source.replace(
-            "console.log)", "(change) => console.log(JSON.stringify(change)))"))[1]
+            ", console.log", ", (change) => console.log(JSON.stringify(change))"))[1]
     else:
         if source.startswith("needletail."):
             source = f"print(json.dumps({source}))"
