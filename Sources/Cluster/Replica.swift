@@ -190,6 +190,7 @@ public struct Replica: Sendable {
         lastSequence = recovered.storedSequence
         outbox = recovered.unstored
         outboxBytes = outbox.reduce(0) { $0 + $1.size }
+        claimAt = UInt64(outbox.count)
         isNew = recovered.isNew
         isRepeating = recovered.repeats
         if recovered.owesRelay { relay = .wanted }
@@ -267,10 +268,12 @@ public struct Replica: Sendable {
         let ahead = Stamp(
             milliseconds: max(now, clock.last.milliseconds) + Replica.reservedAheadMs, counter: 0,
             origin: origin)
+        // The horizon must not pass records that this node has still to read, or to send again.
         let isLeft = members.values.contains(where: \.isLeaving)
         let others = members.values.reduce(Stamp(rawValue: .max)) { min($0, $1.cursor.claim) }
         var point = SyncPoint(
-            after: safe, mayClaim: isSettled && !isNew, others: isLeft ? nil : others)
+            after: safe, mayClaim: isSettled && !isNew,
+            others: isLeft || isRelaying ? nil : others)
         point.reserved = max(safe.reserved, ahead)
         point.complete = max(safe.complete, copied)
         return point
@@ -352,7 +355,8 @@ public struct Replica: Sendable {
             origin: origin, epoch: epoch, start: start, previous: position,
             entries: Array(outbox[first..<end]),
             claim: last >= claimAt && !isRepeating ? safe.claim : Stamp(rawValue: 0),
-            complete: safe.complete, following: last >= followingAt ? following : [:],
+            complete: last >= claimAt ? safe.complete : Stamp(rawValue: 0),
+            following: last >= followingAt ? following : [:],
             stored: stored, storedSequence: storedSequence)
     }
 
@@ -607,7 +611,8 @@ public struct Replica: Sendable {
         if copying != nil { oweRelay(&records) }
         copying = (copy, isNewEpoch)
         for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
-            begin(max(cursor.mark, cursor.begun), of: origin, &records)
+            // Records are read after the head, so they may come from any later place of the epoch.
+            begin(Mark(cursor.reached.epoch, .max), of: origin, &records)
         }
         return true
     }
@@ -632,6 +637,8 @@ public struct Replica: Sendable {
             // The member has lost something since, and this node may have it from the copy.
             if member.cursor.mark.epoch > cursor.mark.epoch { isOvertaken = true }
             guard cursor.mark > member.cursor.mark else { continue }
+            var cursor = cursor
+            cursor.begun = max(cursor.begun, member.cursor.begun)
             members[origin]?.cursor = cursor
             members[origin]?.needsCopy = false
             members[origin]?.hasGap = false

@@ -338,7 +338,10 @@ public struct EventualTrial {
         let place = random.below(random.once(in: 3) ? flights.count : min(3, flights.count))
         let flight = flights[place]
         // A message may come twice, and the first time long before the second.
-        if isMended || !random.once(in: 12) { flights.remove(at: place) }
+        var comesAgain = !isMended && random.once(in: 12)
+        // A relay is the node's own walk over its records, and no message.
+        if case .relay = flight { comesAgain = false }
+        if !comesAgain { flights.remove(at: place) }
         deliver(flight)
     }
 

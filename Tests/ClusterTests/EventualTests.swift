@@ -18,4 +18,16 @@ import Testing
     @Test func `a late piece of a copy does not bring a deleted record back`() throws {
         _ = try EventualTrial.run(seed: 5179)
     }
+
+    @Test(arguments: [15_863, 26_109, 64_587] as [UInt64])
+    func `a write that reached only a copy comes back to its node after a crash`(_ seed: UInt64)
+        throws
+    {
+        _ = try EventualTrial.run(seed: seed)
+    }
+
+    @Test(arguments: [18_420, 46_623, 82_095, 83_370] as [UInt64])
+    func `a record that is sent again does not outlive its deletion`(_ seed: UInt64) throws {
+        _ = try EventualTrial.run(seed: seed)
+    }
 }
