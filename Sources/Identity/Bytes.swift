@@ -29,6 +29,9 @@ extension RawSpan {
 }
 
 extension [UInt8] {
+    /// The Unicode scalars of UTF-8 text: what JSON Schema counts as its length.
+    var characterCount: Int { count(where: { $0 & 0xC0 != 0x80 }) }
+
     mutating func append(ascii text: StaticString) {
         for index in 0..<text.utf8CodeUnitCount { append(unsafe text.utf8Start[index]) }
     }

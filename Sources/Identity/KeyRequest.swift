@@ -24,7 +24,8 @@ public struct KeyRequest: Equatable, Sendable {
         if let other = object.names.first(where: { !known.contains($0) }) {
             throw .unknown(Array(other.utf8))
         }
-        guard let name = object.text("name"), (1...StoredKey.nameBytesMax).contains(name.count),
+        guard let name = object.text("name"),
+            (1...StoredKey.nameCharactersMax).contains(name.characterCount),
             unsafe name.withUnsafeBytes({ unsafe UTF8Text.isValid($0) }),
             name.allSatisfy({ $0 >= 0x20 && $0 != 0x7f })
         else { throw .name }

@@ -9,7 +9,7 @@ public struct SignupRequest: Sendable {
     }
 
     /// Of a new password. Those who log in may have a shorter one, from `POST /auth/{user}`.
-    public static let passwordBytesMin = 8
+    public static let passwordCharactersMin = 8
 
     public let email: EMailAddress?
     public let name: UserName?
@@ -23,7 +23,7 @@ public struct SignupRequest: Sendable {
             throw .username
         }
         guard let password = object.text("password"),
-            (Self.passwordBytesMin...Secret.bytesMax).contains(password.count)
+            password.characterCount >= Self.passwordCharactersMin, password.count <= Secret.bytesMax
         else { throw .password }
         self.email = email
         self.name = name

@@ -10,7 +10,7 @@ public struct StoredKey: Equatable, Sendable {
     public static let encodedBytesMax = 1 << 20
     /// All topics of one key together: every key's lists are held in memory.
     public static let topicBytesMax = 8192
-    public static let nameBytesMax = 100
+    public static let nameCharactersMax = 100
 
     public let id: Identifier
     /// Whom the key speaks for, and the name that their records show.

@@ -11,7 +11,7 @@ extension Reply {
 extension Paths {
     private static let user = Parameter(
         name: "user", place: .path, text: "1 to 64 letters, digits, dots, dashes and underscores.",
-        schema: ##"{"type":"string","pattern":"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"}"##,
+        schema: Schemas.userName,
         isRequired: true)
 
     static let login = PathDescription(

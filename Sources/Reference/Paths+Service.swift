@@ -27,7 +27,9 @@ extension Paths {
     private static let keySchema =
         #"{"type":"object","required":["id","name","key_prefix","scopes","is_active","expires_at","created_at"]}"#
     private static let address =
-        #"{"type":"string","minLength":3,"maxLength":254}"#
+        ##"{"type":"string","maxLength":254,"pattern":"^[A-Za-z0-9!#$%&'*+./=?^_`{|}~-]{1,64}@([A-Za-z0-9]+(-+[A-Za-z0-9]+)*[.])+[A-Za-z0-9]+(-+[A-Za-z0-9]+)*$"}"##
+    private static let topics =
+        #"{"type":["array","null"],"maxItems":64,"items":{"type":"string","minLength":1,"maxLength":1153}}"#
 
     static let signup = PathDescription(
         path: "/signup", group: .accounts,
@@ -40,7 +42,7 @@ extension Paths {
                 body: Body(
                     text: "Who it is for.",
                     schema:
-                        #"{"type":"object","required":["email","username","password"],"properties":{"email":\#(address),"username":{"type":"string"},"password":{"type":"string","minLength":8,"maxLength":1024}},"additionalProperties":false}"#
+                        #"{"type":"object","required":["email","username","password"],"properties":{"email":\#(address),"username":\#(Schemas.userName),"password":{"type":"string","minLength":8,"maxLength":1024}},"additionalProperties":false}"#
                 ),
                 replies: [
                     Reply(status: 201, text: "The account.", schema: userSchema), .badRequest,
@@ -69,7 +71,7 @@ extension Paths {
                 body: Body(
                     text: "The address and the password.",
                     schema:
-                        #"{"type":"object","required":["password"],"properties":{"email":\#(address),"username":{"type":"string"},"password":{"type":"string","minLength":1,"maxLength":1024}},"additionalProperties":false}"#
+                        #"{"type":"object","required":["password"],"oneOf":[{"required":["email"]},{"required":["username"]}],"properties":{"email":\#(address),"username":\#(Schemas.userName),"password":{"type":"string","minLength":1,"maxLength":1024}},"additionalProperties":false}"#
                 ),
                 replies: [
                     .tokens, .badRequest,
@@ -125,7 +127,7 @@ extension Paths {
                 body: Body(
                     text: "What it is called and what it may do.",
                     schema:
-                        #"{"type":"object","required":["name"],"properties":{"name":{"type":"string","minLength":1,"maxLength":100},"scopes":{"type":"array","minItems":1,"items":{"enum":["read","write","admin"]}},"expires_in_days":{"type":"integer","minimum":1,"maximum":3650},"read":{"type":"array","items":{"type":"string"}},"write":{"type":"array","items":{"type":"string"}}},"additionalProperties":false}"#
+                        #"{"type":"object","required":["name"],"properties":{"name":{"type":"string","minLength":1,"maxLength":100,"pattern":"^[^\\x00-\\x1f\\x7f]+$"},"scopes":{"type":["array","null"],"minItems":1,"items":{"enum":["read","write","admin"]}},"expires_in_days":{"type":["integer","null"],"minimum":1,"maximum":3650},"read":\#(topics),"write":\#(topics)},"additionalProperties":false}"#
                 ),
                 replies: [
                     Reply(status: 201, text: "The key.", schema: keySchema), .badRequest, .noKey,

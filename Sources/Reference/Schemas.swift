@@ -1,5 +1,7 @@
 /// What requests and replies are made of, as JSON schemas.
 enum Schemas {
+    static let userName = #"{"type":"string","pattern":"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"}"#
+
     static func reference(_ name: String) -> String {
         ##"{"$ref":"#/components/schemas/\##(name)"}"##
     }

@@ -178,7 +178,7 @@ extension Shard {
         switch fault {
         case .notAnObject: "The body looks like {'name':'my program'}, as JSON"
         case .unknown(let name): unknownMember(name)
-        case .name: "name is a text of 1 to 100 bytes"
+        case .name: "name is a text of 1 to 100 characters, without control characters"
         case .scopes: "scopes is a list of read, write and admin"
         case .expiry: "expires_in_days is a whole number from 1 to 3650"
         case .topics:

@@ -104,7 +104,8 @@ extension Shard {
                 "username is 1 to 64 of A-Z, a-z, 0-9, dot, dash and underscore, and begins with a letter or digit"
         case .password:
             return form == .signup
-                ? "password is 8 to 1024 bytes" : "password is a string of 1 to 1024 bytes"
+                ? "password has at least 8 characters and at most 1024 bytes"
+                : "password is a string of 1 to 1024 bytes"
         }
     }
 
