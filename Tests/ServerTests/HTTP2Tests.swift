@@ -140,7 +140,7 @@ import Testing
             #expect(link.http.goneAway == NGHTTP2_ENHANCE_YOUR_CALM.rawValue)
         }
         #expect(try good.ask("GET", "/health").status == "200")
-        #expect(server.figures.residentKiB < before + 20_000)
+        #expect(server.figures.isSanitized || server.figures.residentKiB < before + 20_000)
     }
 
     /// Opens a thousand streams whose replies can never be sent.

@@ -129,7 +129,7 @@ extension Shard {
             unsafe base.update(from: base + Int(input.start), count: input.count)
         } else {
             let capacity = max(needed, 2 * Int(input.capacity))
-            guard reserve(capacity) else {
+            guard reserveInput(capacity) else {
                 callForRoom()
                 return false
             }

@@ -93,12 +93,25 @@ extension Shard {
         }
     }
 
+    /// Counts memory for bytes that have arrived. They can't wait for room, so short ones may exceed the
+    /// bound by a sixteenth. Else clients that read nothing would cost the others their connections.
+    mutating func reserveInput(_ bytes: Int) -> Bool {
+        if reserve(bytes) { return true }
+        let excess = unsafe state.pointee.clientMemory.bytesMax / 16
+        guard bytes <= 256 * 1024, unsafe state.pointee.clientMemory.hasRoom(bytes - excess) else {
+            return false
+        }
+        unsafe state.pointee.clientMemory.hold(bytes)
+        callForRoom()
+        return true
+    }
+
     /// Counts memory for a request that is still arriving. Such requests also have a bound of their
     /// own, so that they leave memory for replies.
     mutating func reserveBody(_ bytes: Int) -> Bool {
         let bodies = unsafe state.pointee.bodyBytes.add(bytes, ordering: .relaxed).newValue
         let isWithinBound = bodies <= settings.bodyBudgetBytes
-        if isWithinBound, reserve(bytes) { return true }
+        if isWithinBound, reserveInput(bytes) { return true }
         unsafe state.pointee.bodyBytes.subtract(bytes, ordering: .relaxed)
         // If only the limit for requests is reached, it does not help to close clients that don't
         // read their replies.
