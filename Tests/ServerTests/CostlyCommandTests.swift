@@ -33,6 +33,17 @@ import Testing
         #expect(try alice.ask("RESTORE", "restored", "0", payload).contains("at most 64 KiB"))
     }
 
+    @Test func `a short command is answered while another client holds all memory`() throws {
+        let server = try NodeShape(io: .epoll, shards: 1).start([
+            "--client-memory", "16MiB", "--max-value", "1MiB",
+        ])
+        let greedy = try RESPCaller(server)
+        let watch = ["WATCH"] + many(3, String(repeating: "k", count: 1000))
+        #expect(try (0..<10_000).contains { _ in try greedy.ask(watch) != "OK" })
+        #expect(try RESPCaller(server).ask("EXISTS", String(repeating: "z", count: 40_000)) == "0")
+        #expect(try greedy.ask("PING") == "PONG")
+    }
+
     @Test func `an estimate of infinity does not end the node`() throws {
         let server = try Server.start()
         let redis = try RESPCaller(server)
