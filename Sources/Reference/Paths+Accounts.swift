@@ -46,11 +46,11 @@ extension Paths {
                 parameters: [
                     Parameter(
                         name: "limit", place: .query, text: "The most to return.",
-                        schema: #"{"type":"integer","minimum":0,"maximum":100000}"#),
+                        schema: #"{"type":"integer","minimum":0,"maximum":999999999999999}"#),
                     Parameter(
                         name: "cursor", place: .query,
                         text: "Where the next page begins. Take it from the page before.",
-                        schema: #"{"type":"integer","minimum":0,"maximum":100000}"#),
+                        schema: #"{"type":"integer","minimum":0,"maximum":999999999999999}"#),
                 ],
                 replies: [
                     Reply(status: 200, text: "The users.", schema: #"{"type":"object"}"#),
