@@ -48,9 +48,11 @@ const feeds = new Set()
 const addressMax = 3000
 
 export function watch(url, onEvent, { token, headers, onState = () => {}, silence = 45 } = {}) {
-  const { origin } = urlOf(url)
-  const watcher = { topics: topicsOf(urlOf(url)), onEvent, onState, known: new Map() }
-  const same = JSON.stringify([origin, headers, silence])
+  const { origin, pathname, search } = urlOf(url)
+  // No topic names a private space.
+  const own = pathname.startsWith('/v1/') && pathname + search
+  const watcher = { own, topics: own ? [['', false]] : topicsOf(urlOf(url)), onEvent, onState, known: new Map() }
+  const same = JSON.stringify([origin, own, headers, silence])
   let feed = [...feeds].find((f) => f.same === same && f.token === token
     && addressOf([...f.watchers, watcher]).length < addressMax)
   if (!feed) feeds.add(feed = { same, origin, token, headers, silence, watchers: new Set(), tries: 0 })
@@ -77,7 +79,7 @@ function topicsOf({ pathname, searchParams }) {
   return topics.length ? topics : [[isOfAny ? '' : `${table}/`, false]]
 }
 
-const addressOf = (watchers) => '/subscribe?' + [...new Set(watchers.flatMap(({ topics }) => topics.map(
+const addressOf = (watchers) => watchers[0].own || '/subscribe?' + [...new Set(watchers.flatMap(({ topics }) => topics.map(
   // In a topic a star at the end stands for the rest of the name, so a key that has one is found among others.
   ([text, isWhole]) => `topic=${encodeURIComponent(text)}${isWhole && !text.endsWith('*') ? '' : '*'}`)))].join('&')
 
