@@ -273,8 +273,10 @@ func `a read that finds no memory is refused after seconds, also behind a stream
         #expect(try redis.ask("CLIENT", "SETNAME", Self.long).hasPrefix("-ERR "))
         #expect(try redis.ask("MULTI") == "OK")
         var queued = 0
-        while try redis.ask("SET", "k", Self.long) == "QUEUED" { queued += 1 }
-        #expect((1..<12).contains(queued))
+        // Short commands can always arrive, so it is the queue that refuses them.
+        let value = String(Self.long.prefix(32 << 10))
+        while try redis.ask("SET", "k", value) == "QUEUED" { queued += value.utf8.count }
+        #expect(((1 << 20)..<(12 << 20)).contains(queued))
         #expect(try redis.ask("EXEC").hasPrefix("-EXECABORT "))
         #expect(try redis.ask("SET", "k", Self.long) == "OK")
     }
