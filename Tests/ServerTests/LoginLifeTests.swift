@@ -102,6 +102,7 @@ import Testing
 
         expect(200, try admin.delete("/admin/users/alice"))
         expect(404, try admin.delete("/admin/users/carol"))
+        expect(404, try admin.say("PATCH", "/admin/users/alice", "{\"is_active\":true}"))
         expect(401, try Caller(try server.connect(), alice).put("/t/key/hers", "2"))
         expect(401, try server.login("alice", "secret a"))
         expect(401, try server.login("alice", "a new owner"))

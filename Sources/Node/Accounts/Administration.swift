@@ -78,7 +78,9 @@ extension AccountDesk {
         case .list(let place, let limit):
             return .users(page(from: place, limit: min(max(1, limit), Self.usersPerPageMax)))
         case .change(let name, let state):
-            guard let account = logins.account(named: name) else { return .noSuchUser }
+            guard let account = logins.account(named: name), account.state != .deleted else {
+                return .noSuchUser
+            }
             guard let changed = logins.account(account, becoming: state) else { return .busy }
             if changed == account { return .user(account) }
             store(changed, then: .adopt(changed, asker: asker))

@@ -19,12 +19,16 @@ struct KeyHashes {
 
     /// Makes room for `count` hashes, while there are none. Otherwise the table would be built anew
     /// again and again, and for half a million hashes that takes tens of milliseconds.
-    mutating func reserve(_ count: Int) {
-        guard all.isEmpty, count > Self.listedMax else { return }
+    /// One call clears at most 256 KiB. False: call again, before the first `insert`.
+    mutating func reserve(_ count: Int) -> Bool {
+        guard all.isEmpty, count > Self.listedMax else { return true }
         all.reserveCapacity(count)
         var size = 4 * Self.listedMax
         while size < count * 2 { size *= 2 }
-        table = Array(repeating: 0, count: size)
+        guard table.count < size else { return true }
+        table.reserveCapacity(size)
+        table.append(contentsOf: repeatElement(0, count: min(size - table.count, 32 * 1024)))
+        return table.count == size
     }
 
     mutating func insert(_ hash: UInt64) {

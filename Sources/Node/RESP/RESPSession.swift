@@ -78,7 +78,7 @@ enum PartStep: UInt8 {
     var helloAsked: (version: UInt8, name: [UInt8]?)? = nil
 
     /// A long command of which only a part has arrived.
-    var arriving: UnsafeMutablePointer<ArrivingCommand>? = nil
+    var arriving: ArrivingCommand? = nil
     /// The commands queued since MULTI; nil outside a transaction.
     var queue: CommandQueue? = nil
     var watched: [WatchedKey] = []
@@ -125,7 +125,7 @@ enum PartStep: UInt8 {
 }
 
 /// A command that arrives in several pieces. It is on the heap because only long commands need it.
-@safe struct ArrivingCommand: ~Copyable {
+@safe final class ArrivingCommand {
     var bytes: UnsafeMutablePointer<UInt8>
     var count = 0
     var capacity: Int
@@ -141,7 +141,10 @@ enum PartStep: UInt8 {
 
     deinit { unsafe free(bytes) }
 
-    mutating func grow(to capacity: Int) {
+    /// The command's words, once it is complete.
+    var words: RESPWords { unsafe arguments.words(of: bytes) }
+
+    func grow(to capacity: Int) {
         unsafe bytes = Self.resized(bytes, to: capacity)
         self.capacity = capacity
     }
@@ -171,6 +174,8 @@ enum PartStep: UInt8 {
     /// counted.
     private let held: HeldBytes?
     private var words: [UInt64] = []
+    /// The queue's only command, if it was adopted and not packed.
+    private var adopted: ArrivingCommand? = nil
 
     init(heldBy held: HeldBytes? = nil) { self.held = held }
 
@@ -200,9 +205,27 @@ enum PartStep: UInt8 {
         return true
     }
 
+    /// Makes a long command the queue's only one, in the memory in which it arrived: a copy of
+    /// megabytes would hold the shard up. False: client memory is full.
+    mutating func adopt(
+        _ facts: CommandFacts, _ context: RESPContext, _ command: ArrivingCommand
+    ) -> Bool {
+        invariant(entries.isEmpty, "a queue with commands adopts another")
+        if let held, !held.grow(by: Self.bytes(adopting: command)) { return false }
+        adopted = command
+        entries.append(Entry(facts: facts, context: context, offset: 0))
+        return true
+    }
+
+    /// The command's bytes, and for each word its position and the hash that locks its key.
+    static func bytes(adopting command: ArrivingCommand) -> Int {
+        command.count + 16 * command.arguments.count
+    }
+
     /// Passes the words of a queued command to `body`. They are valid only during the call.
     func withWords<Answer>(_ number: Int, _ body: (RESPWords) -> Answer) -> Answer {
-        unsafe words.withUnsafeBytes { room in
+        if let adopted { return withExtendedLifetime(adopted) { body(adopted.words) } }
+        return unsafe words.withUnsafeBytes { room in
             body(
                 unsafe RESPWords(
                     packed: room.baseAddress.unsafelyUnwrapped + entries[number].offset))

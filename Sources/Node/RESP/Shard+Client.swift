@@ -105,7 +105,7 @@ extension Shard {
             ? "default" : String(decoding: session.pointee.user, as: UTF8.self)
         let input = line.input
         let multiBytes = unsafe session.pointee.queue?.bytes ?? 0
-        let arriving = unsafe session.pointee.arriving?.pointee.capacity ?? 0
+        let arriving = unsafe session.pointee.arriving?.capacity ?? 0
         let outputBytes = Int(line.blockCount) * BlockPool.blockBytes
         let ownBytes = MemoryLayout<Connection>.stride + MemoryLayout<RESPSession>.stride
         let total = ownBytes + Int(input.capacity) + arriving + multiBytes + outputBytes

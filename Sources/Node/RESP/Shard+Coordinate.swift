@@ -30,18 +30,30 @@ extension Shard {
             unsafe resp.pointee.out.error(Self.busyScript)
             return true
         }
-        // A long command is copied for each shard that takes part, so its memory is counted.
-        let isLong = words.packedBytes > Message.inlineBytesMax
-        var queue = unsafe CommandQueue(
-            heldBy: isLong ? HeldBytes(countedIn: self.state) : nil)
-        if isLong { dropUnusedTexts(for: 2 * words.packedBytes) }
-        guard unsafe queue.append(facts, session.pointee.context, words) else {
+        guard let queue = unsafe makeQueue(session, facts, words) else {
             callForRoom()
             let resp = unsafe resp
             unsafe resp.pointee.out.error(Self.outOfRoom)
             return true
         }
         return begin(line, .single, queue, watched: [])
+    }
+
+    /// A queue of one command; nil: client memory is full.
+    private mutating func makeQueue(
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+    ) -> CommandQueue? {
+        let context = unsafe session.pointee.context
+        if isDivided(facts, words), let arrived = unsafe session.pointee.arriving {
+            dropUnusedTexts(for: CommandQueue.bytes(adopting: arrived))
+            var queue = unsafe CommandQueue(heldBy: HeldBytes(countedIn: state))
+            return queue.adopt(facts, context, arrived) ? queue : nil
+        }
+        // A long command is copied for each shard that takes part, so its memory is counted.
+        let isLong = words.packedBytes > Message.inlineBytesMax
+        var queue = unsafe CommandQueue(heldBy: isLong ? HeldBytes(countedIn: state) : nil)
+        if isLong { dropUnusedTexts(for: 2 * words.packedBytes) }
+        return queue.append(facts, context, words) ? queue : nil
     }
 
     /// Starts a transaction. False: the node is too busy now, and nothing was started.
@@ -193,7 +205,8 @@ extension Shard {
             let shards = unsafe transaction.pointee.claims.count
             let keys = words.count / Int(max(1, facts.keyStep)) / shards
             for shard in unsafe transaction.pointee.claims.indices {
-                unsafe transaction.pointee.claims[shard].claim.keys.reserve(keys + keys / 8)
+                guard unsafe transaction.pointee.claims[shard].claim.keys.reserve(keys + keys / 8)
+                else { return false }
             }
         }
         var left = Self.claimStep

@@ -11,7 +11,7 @@ struct Division {
     var checks: Bool
     /// The reply to a part is pending.
     var isSent = false
-    /// The combined reply: the sum of the numbers, or all values one after another.
+    /// The combined reply: the sum of the numbers, or the array of all values.
     var sum: Int64 = 0
     var values: [UInt8] = []
 }
@@ -46,6 +46,9 @@ extension Shard {
             unsafe transaction.pointee.division
             ?? Division(word: 1, checks: entry.facts.flags.contains(.write))
         unsafe transaction.pointee.division = nil
+        if entry.facts.command == .mget, division.values.isEmpty {
+            division.values = Array("*\(words.count - 1)\r\n".utf8)
+        }
         let part = words.part(
             division.word..<min(words.count, division.word + Self.partWords))
         if !division.isSent {
@@ -77,7 +80,7 @@ extension Shard {
             unsafe transaction.pointee.division = division
             return false
         }
-        unsafe transaction.pointee.replies[number] = division.reply(entry.facts, words.count - 1)
+        unsafe transaction.pointee.replies[number] = division.reply(entry.facts)
         return true
     }
 }
@@ -98,9 +101,9 @@ extension Division {
     }
 
     /// The combined reply to all parts.
-    fileprivate func reply(_ facts: CommandFacts, _ count: Int) -> [UInt8] {
+    fileprivate func reply(_ facts: CommandFacts) -> [UInt8] {
         switch facts.command {
-        case .mget: Array("*\(count)\r\n".utf8) + values
+        case .mget: values
         case .mset: Array("+OK\r\n".utf8)
         case .msetnx: Array(":1\r\n".utf8)
         default: Array(":\(sum)\r\n".utf8)

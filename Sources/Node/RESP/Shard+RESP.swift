@@ -96,9 +96,7 @@ extension Shard {
             {
             case .needMore(let missing):
                 guard max(rest.count, missing) >= Self.gatherFrom else { break working }
-                unsafe session.pointee.arriving = .allocate(capacity: 1)
-                unsafe session.pointee.arriving?.initialize(
-                    to: ArrivingCommand(capacity: Self.gatherFrom * 4))
+                unsafe session.pointee.arriving = ArrivingCommand(capacity: Self.gatherFrom * 4)
                 used += unsafe continueArriving(line, session, bytes + used, rest.count)
                 break working
             case .violation(let violation):
@@ -168,16 +166,16 @@ extension Shard {
 
     /// Collects a command that arrives in several pieces. Its bytes count towards the memory limit
     /// of all request bodies.
+    @inline(never)
     private mutating func continueArriving(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
         _ bytes: UnsafePointer<UInt8>, _ count: Int
     ) -> Int {
         let state = unsafe resp
         let arriving = unsafe session.pointee.arriving.unsafelyUnwrapped
-        if unsafe arriving.pointee.count + count > arriving.pointee.capacity {
-            let capacity = unsafe max(
-                arriving.pointee.count + count, 2 * arriving.pointee.capacity)
-            let more = unsafe capacity - arriving.pointee.capacity
+        if arriving.count + count > arriving.capacity {
+            let capacity = max(arriving.count + count, 2 * arriving.capacity)
+            let more = unsafe capacity - arriving.capacity
             guard reserveBody(more) else {
                 unsafe state.pointee.out.error(
                     "ERR Too many long commands are arriving at the same time")
@@ -185,14 +183,14 @@ extension Shard {
                 flushReplies(line)
                 return count
             }
-            unsafe arriving.pointee.grow(to: capacity)
+            arriving.grow(to: capacity)
         }
-        unsafe (arriving.pointee.bytes + arriving.pointee.count).update(from: bytes, count: count)
-        unsafe arriving.pointee.count += count
+        unsafe (arriving.bytes + arriving.count).update(from: bytes, count: count)
+        arriving.count += count
         let here = unsafe UnsafeRawBufferPointer(
-            start: arriving.pointee.bytes, count: arriving.pointee.count)
-        let step = unsafe arriving.pointee.parser.parse(
-            here, session.pointee.limits, into: &arriving.pointee.arguments)
+            start: arriving.bytes, count: arriving.count)
+        let step = unsafe arriving.parser.parse(
+            here, session.pointee.limits, into: &arriving.arguments)
         switch step {
         case .needMore: return count
         case .violation(let violation):
@@ -202,8 +200,7 @@ extension Shard {
             return count
         case .command(let size):
             line.turnRequests &-= 1
-            let words = unsafe arriving.pointee.arguments.words(
-                of: here.baseAddress.unsafelyUnwrapped)
+            let words = arriving.words
             unsafe state.pointee.mustSend = true
             if words.count > 0 { _ = unsafe command(line, session, words) }
             unsafe state.pointee.mustSend = false
@@ -212,8 +209,8 @@ extension Shard {
             let left = here.count - size
             if line.flags.contains(.awaitsHome) {
                 // The command's last byte stays in the input, and completes it once more.
-                unsafe arriving.pointee.count = size - 1
-                unsafe arriving.pointee.parser = RESPRequestParser()
+                arriving.count = size - 1
+                arriving.parser = RESPRequestParser()
                 return count - left - 1
             }
             dropArrivingCommand(line)
@@ -225,11 +222,9 @@ extension Shard {
         guard let session = unsafe line.resp,
             let arriving = unsafe session.pointee.arriving
         else { return }
-        let counted = unsafe arriving.pointee.capacity - Self.gatherFrom * 4
+        let counted = arriving.capacity - Self.gatherFrom * 4
         unsafe state.pointee.releaseBody(counted)
         unsafe session.pointee.arriving = nil
-        unsafe arriving.deinitialize(count: 1)
-        unsafe arriving.deallocate()
     }
 
     // MARK: Time
@@ -270,9 +265,9 @@ extension Shard {
             return setDeadline(line, .idle, after: settings.idleTimeoutMs)
         }
         if let arriving = unsafe session.pointee.arriving {
-            let arrived = unsafe arriving.pointee.count - arriving.pointee.countBefore
+            let arrived = arriving.count - arriving.countBefore
             if arrived >= settings.bodyBytesDue {
-                unsafe arriving.pointee.countBefore = unsafe arriving.pointee.count
+                arriving.countBefore = arriving.count
                 return setDeadline(line, .body, after: settings.bodyTimeoutMs)
             }
         }
