@@ -12,6 +12,7 @@
 // 100,000 of 10-byte keys and 348-byte JSON values, which are loaded first where they are missing. The
 // token for writing comes in the environment, as TOKEN; with `getauth` it is sent with a GET too.
 // `getruled` is `getauth` while the table has the rule `owner`.
+// `getown` reads one key of `/v1/kv` with such a value.
 // `respget` and `respset` do the same as a Redis client does.
 
 #define _GNU_SOURCE
@@ -290,6 +291,21 @@ static void set_read_rule(long port, const char *rule) {
     close(fd);
 }
 
+/// Stores a value in the token's own space, and returns the request that reads it.
+static struct request about_an_own_key(long port) {
+    struct request request = {0};
+    char text[request_bytes_max + 1], value[value_bytes + 16];
+    write_value(value);
+    int bytes = snprintf(request.text, sizeof request.text,
+        "PUT /v1/kv/%s HTTP/1.1\r\nHost: t\r\nAuthorization: Bearer %s\r\nConnection: close\r\n"
+        "Content-Length: %d\r\n\r\n%s", key_sample, getenv("TOKEN"), value_bytes, value);
+    ask(port, request.text, (size_t)bytes, text);
+    request.bytes = (size_t)snprintf(request.text, sizeof request.text,
+        "GET /v1/kv/%s HTTP/1.1\r\nHost: 127.0.0.1:%ld\r\nAuthorization: Bearer %s\r\n\r\n",
+        key_sample, port, getenv("TOKEN"));
+    return request;
+}
+
 static void run_rounds(long rounds) {
     for (long round = 0; round < rounds; round++) {
         for (long i = 0; i < connections; i++) {
@@ -320,7 +336,7 @@ int main(int count, char **arguments) {
         return 0;
     }
     if (count != 9) {
-        fputs("usage: client PORT PATH|get|getauth|getruled|put|respget|respset CONNECTIONS DEPTH WARM_ROUNDS ROUNDS BEFORE AFTER\n"
+        fputs("usage: client PORT PATH|get|getauth|getruled|getown|put|respget|respset CONNECTIONS DEPTH WARM_ROUNDS ROUNDS BEFORE AFTER\n"
               "       client PORT token\n", stderr);
         return 64;
     }
@@ -340,6 +356,7 @@ int main(int count, char **arguments) {
     int is_ruled = !strcmp(what, "getruled");
     if (!strcmp(what, "get")) asked = about_a_key("GET", port, 0, 0);
     else if (!strcmp(what, "getauth") || is_ruled) asked = about_a_key("GET", port, 1, 0);
+    else if (!strcmp(what, "getown")) asked = about_an_own_key(port);
     else if (!strcmp(what, "put")) asked = about_a_key("PUT", port, 1, 1);
     else if (!strncmp(what, "resp", 4)) {
         speaks_resp = 1;

@@ -54,15 +54,27 @@ import Invariant
 
     /// Spends one, if there is one.
     mutating func take(_ key: UInt64, _ shape: Shape, nowNs: UInt64) -> Level {
-        let entry = unsafe find(key, nowNs: nowNs)
-        let now = level(unsafe debt(entry, shape, nowNs), shape)
-        guard now.allowed else { return now }
-        let place = unsafe entry ?? room(for: key, nowNs: nowNs)
-        let owed = unsafe debt(entry, shape, nowNs) + shape.intervalNs
-        unsafe place.pointee = Entry(key: key, fullAtNs: nowNs + owed)
-        var after = level(owed, shape)
-        after.allowed = true
+        let isTaken = take(upTo: 1, key, shape, nowNs: nowNs) == 1
+        var after = look(key, shape, nowNs: nowNs)
+        after.allowed = isTaken
         return after
+    }
+
+    /// Spends at most `count` tokens, and returns their number.
+    mutating func take(upTo count: UInt64, _ key: UInt64, _ shape: Shape, nowNs: UInt64) -> UInt64 {
+        let entry = unsafe find(key, nowNs: nowNs)
+        let owed = unsafe debt(entry, shape, nowNs)
+        let taken = min(count, level(owed, shape).remaining)
+        guard taken > 0 else { return 0 }
+        let place = unsafe entry ?? room(for: key, nowNs: nowNs)
+        unsafe place.pointee = Entry(key: key, fullAtNs: nowNs + owed + taken * shape.intervalNs)
+        return taken
+    }
+
+    /// Puts tokens back into the bucket.
+    mutating func refund(_ count: UInt64, _ key: UInt64, _ shape: Shape, nowNs: UInt64) {
+        guard let entry = unsafe find(key, nowNs: nowNs) else { return }
+        unsafe entry.pointee.fullAtNs -= min(entry.pointee.fullAtNs, count * shape.intervalNs)
     }
 
     /// How the bucket stands, nothing spent.

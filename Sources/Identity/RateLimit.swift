@@ -63,16 +63,28 @@ public struct RateBuckets: ~Copyable {
 
     /// Counts one request. `nowNs` is monotonic.
     public mutating func take(_ subject: RateSubject, nowNs: UInt64) -> RateVerdict {
-        let key =
-            switch subject {
-            case .user(let user): hashed(user.high, user.low, 1)
-            case .address(let address): hashed(address.subscriber.high, address.subscriber.low, 2)
-            }
-        let level = table.take(key, shape, nowNs: nowNs)
+        let level = table.take(key(of: subject), shape, nowNs: nowNs)
         return RateVerdict(
             allowed: level.allowed, limit: shape.burst, remaining: level.remaining,
             resetS: wholeSeconds(level.resetNs),
             retryAfterS: level.allowed ? 0 : wholeSeconds(level.retryNs))
+    }
+
+    /// Counts as many of `count` requests as the bucket allows, and returns their number.
+    public mutating func take(upTo count: Int, _ subject: RateSubject, nowNs: UInt64) -> Int {
+        Int(table.take(upTo: UInt64(count), key(of: subject), shape, nowNs: nowNs))
+    }
+
+    /// Takes back requests that were counted and not served.
+    public mutating func refund(_ count: Int, _ subject: RateSubject, nowNs: UInt64) {
+        table.refund(UInt64(count), key(of: subject), shape, nowNs: nowNs)
+    }
+
+    private func key(of subject: RateSubject) -> UInt64 {
+        switch subject {
+        case .user(let user): hashed(user.high, user.low, 1)
+        case .address(let address): hashed(address.subscriber.high, address.subscriber.low, 2)
+        }
     }
 
     private func hashed(_ first: UInt64, _ second: UInt64, _ kind: UInt64) -> UInt64 {

@@ -2,27 +2,21 @@ import Glibc
 import TestClient
 import Testing
 
-private let enginePath =
-    "/" + #filePath.split(separator: "/").dropLast(3).joined(separator: "/")
-    + "/.build/engine/nats-server"
-
-@Suite(.enabled(if: access(enginePath, X_OK) == 0)) struct `The service on three nodes` {
+@Suite(.enabled(if: access(ServiceShape.enginePath, X_OK) == 0)) struct `The service on three nodes`
+{
     @Test(arguments: [false, true])
     func `keys, spaces and quotas hold on the others when one is killed`(usesPostgres: Bool) throws
     {
-        var environment = ["CLUSTER_SECRET=a secret of the tests"]
+        var environment: [String] = []
         if usesPostgres {
             environment.append("DATABASE_URL=\(try ServiceShape.postgres().makeDatabase())")
         }
         var nodes: [Server] = []
         for _ in 0..<3 {
             let join = nodes.prefix(1).map { "127.0.0.1:\($0.port)" }
-            let node = try Server.start(
-                join + `The service`.options + ["--engine", enginePath, "--quota-keys", "1"],
-                environment: environment)
-            try #require(
-                becomes(withinMs: 60_000) { (try? node.ask("GET", "/ready"))?.status == 200 })
-            nodes.append(node)
+            nodes.append(
+                try ServiceShape.member(
+                    join + `The service`.options + ["--quota-keys", "1"], environment))
         }
         let (ada, bob) = (try Tenant("ada", on: nodes[2]), try Tenant("bob", on: nodes[2]))
         expect(200, try ada.program(nodes[2]).put("k", "hers"))

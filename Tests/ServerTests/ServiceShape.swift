@@ -6,12 +6,25 @@ import Testing
 struct ServiceShape: Hashable, Sendable, CustomTestStringConvertible {
     var node: NodeShape
     var usesPostgres = false
+    /// The node is one of three, of which another was killed.
+    var isInCluster = false
 
     static let all =
         NodeShape.few.map { ServiceShape(node: $0) }
         + [ServiceShape(node: NodeShape(io: .uring, shards: 2), usesPostgres: true)]
+        + (getenv("NEEDLETAIL_SOAK") == nil ? [] : [false, true]).map {
+            ServiceShape(
+                node: NodeShape(io: .uring, shards: 2), usesPostgres: $0, isInCluster: true)
+        }
 
-    var testDescription: String { node.testDescription + (usesPostgres ? ", PostgreSQL" : "") }
+    static let enginePath =
+        "/" + #filePath.split(separator: "/").dropLast(3).joined(separator: "/")
+        + "/.build/engine/nats-server"
+
+    var testDescription: String {
+        node.testDescription + (usesPostgres ? ", PostgreSQL" : "")
+            + (isInCluster ? ", two of three nodes" : "")
+    }
 
     private static let server = Guarded<PostgresServer?>(nil)
     private static let databases = Guarded<[String: String]>([:])
@@ -29,11 +42,47 @@ struct ServiceShape: Hashable, Sendable, CustomTestStringConvertible {
 
     /// A node that starts in the same directory again gets the same database.
     func start(_ options: [String] = [], directory: String? = nil) throws -> Server {
-        guard usesPostgres else { return try node.start(options, directory: directory) }
-        let known = Self.databases.withLock { $0[directory ?? ""] }
-        let url = try known ?? Self.postgres().makeDatabase()
-        if let directory { Self.databases.withLock { $0[directory] = url } }
-        return try node.start(options, directory: directory, environment: ["DATABASE_URL=\(url)"])
+        var environment: [String] = []
+        if usesPostgres {
+            let known = Self.databases.withLock { $0[directory ?? ""] }
+            let url = try known ?? Self.postgres().makeDatabase()
+            if let directory { Self.databases.withLock { $0[directory] = url } }
+            environment = ["DATABASE_URL=\(url)"]
+        }
+        guard isInCluster else {
+            return try node.start(options, directory: directory, environment: environment)
+        }
+        let options = node.options + options
+        let port = Self.clusters.withLock { $0.ports[directory ?? ""] }
+        let first = try Self.member(options, environment, directory: directory, port: port ?? 0)
+        if port != nil { return first }
+        let joining = ["127.0.0.1:\(first.port)"] + options
+        let second = try Self.member(joining, environment)
+        try Self.member(joining, environment).signal(SIGKILL)
+        Self.clusters.withLock {
+            if $0.seconds.isEmpty { atexit { ServiceShape.clusters.withLock { $0.seconds = [] } } }
+            $0.seconds.append(second)
+            if let directory { $0.ports[directory] = first.port }
+        }
+        // New accounts get 503 until the two have noticed the loss.
+        try #require(
+            becomes(withinMs: 60_000) { (try? first.login("probe", "a secret"))?.status == 200 })
+        return first
+    }
+
+    /// The second node of each cluster, and the port of the first one by its directory.
+    private static let clusters = Guarded<(seconds: [Server], ports: [String: UInt16])>(([], [:]))
+
+    /// Starts a node of a cluster and waits until it is ready.
+    static func member(
+        _ options: [String], _ environment: [String], directory: String? = nil, port: UInt16 = 0
+    ) throws -> Server {
+        let node = try Server.start(
+            options + ["--engine", enginePath], directory: directory,
+            environment: environment + ["CLUSTER_SECRET=a secret of the tests"],
+            on: "127.0.0.1:\(port)")
+        try #require(becomes(withinMs: 60_000) { (try? node.ask("GET", "/ready"))?.status == 200 })
+        return node
     }
 }
 

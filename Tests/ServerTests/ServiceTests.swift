@@ -377,6 +377,35 @@ import Testing
             })
     }
 
+    @Test func `a pipeline of reads is answered, limited and counted like single ones`() throws {
+        let server = try Server.start(["--rate", "1/h,14"])
+        let ada = try Tenant("ada", on: server).program(server)
+        let bob = try Tenant("bob", on: server).program(server)
+        expect(200, try ada.put("k", "hers", "text/plain"))
+        expect(200, try bob.put("k", "his"))
+        let single = expect(200, try ada.get("k"))
+        func pipeline(_ reads: [(Program, String)]) throws -> [Reply] {
+            try ada.client.send(
+                reads.map { "GET /v1/kv/\($1) HTTP/1.1\r\nHost: t\r\n\($0.credentials)\r\n" }
+                    .joined())
+            return try reads.map { _ in try ada.client.reply() }
+        }
+        let (hers, his) = ((ada, "k"), (bob, "k"))
+        let mixed = try pipeline([hers, hers, (ada, "none"), hers, his, his, his, hers])
+        #expect(
+            mixed.map { $0.status == 200 ? $0.text : "" } == [
+                "hers", "hers", "", "hers", "his", "his", "his", "hers",
+            ])
+        for name in ["etag", "content-type", "content-security-policy", "x-content-type-options"] {
+            #expect(mixed[1].header(name) == single.header(name))
+        }
+        // Ada has made 8 of her 14 requests.
+        let statuses = try pipeline(Array(repeating: hers, count: 8)).map(\.status)
+        #expect(statuses == [200, 200, 200, 200, 200, 200, 429, 429])
+        let total = try bob.client.ask("GET", "/usage/stats", bob.credentials).json?["total"]
+        #expect(total?["reads"]?.int == 3 && total?["bytes_out"]?.int == 9)
+    }
+
     @Test func `a hundred requests a minute are allowed, ten of them at once`() throws {
         let server = try Server.start()
         let token = try server.token("ada", "a secret")

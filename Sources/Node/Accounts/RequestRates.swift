@@ -23,6 +23,16 @@ final class RequestRates: Sendable {
     func take(_ subject: RateSubject, nowNs: UInt64) -> RateVerdict {
         buckets.withLock { $0.take(subject, nowNs: nowNs) }
     }
+
+    /// Counts as many of `count` requests as the rate allows, and returns their number.
+    func take(upTo count: Int, _ subject: RateSubject, nowNs: UInt64) -> Int {
+        buckets.withLock { $0.take(upTo: count, subject, nowNs: nowNs) }
+    }
+
+    /// Takes back requests that were counted and not served.
+    func refund(_ count: Int, _ subject: RateSubject, nowNs: UInt64) {
+        buckets.withLock { $0.refund(count, subject, nowNs: nowNs) }
+    }
 }
 
 /// Which requests are counted.

@@ -43,8 +43,9 @@ extension Shard {
     /// Who has sent the request that is being served: the next one with the same section is theirs, too.
     mutating func rememberCaller(_ credential: Credential) {
         guard let section = http.heads.section else { return }
+        // Only the general path updates an API key's `last_used_at`, so it runs every ten seconds.
         http.callers.remember(
-            section, credential.asker, endsAtMs: credential.endsAtMs,
+            section, credential.asker, endsAtMs: min(credential.endsAtMs, turn.wallMs + 10_000),
             ends: accounts.authenticator.ends)
     }
 }

@@ -13,6 +13,10 @@ extension Shard {
     ) -> Int {
         let plain = unsafe answerPlainReads(line, bytes, count: count)
         if plain > 0 { return plain }
+        if unsafe Self.isOwnRead(bytes, count: count) {
+            let own = unsafe answerPlainOwnReads(line, bytes, count: count)
+            if own > 0 { return own }
+        }
         let raw = unsafe UnsafeRawBufferPointer(start: bytes, count: count)
         let head = unsafe self.http.head
         if unsafe http.heads.recall(

@@ -193,11 +193,12 @@ struct TablePath {
                 kind: .none, table: UnsafeRawBufferPointer(rebasing: path[1..<3]))
         }
         let start = isKey ? 7 : 14
-        var key = unsafe UnsafeRawBufferPointer(rebasing: path[start...])
+        let raw = unsafe UnsafeRawBufferPointer(rebasing: path[start...])
+        var key = unsafe raw
         guard key.count <= 3 * Key.bytesMax else { return unsafe TablePath(kind: .badKey) }
-        if unsafe !Percent.isPlain(key.bytes, as: .path) {
+        if unsafe !Percent.isPlain(raw.bytes, as: .path) {
             var writer = scratch
-            guard unsafe Percent.decode(key.bytes, as: .path, into: &writer) != nil else {
+            guard unsafe Percent.decode(raw.bytes, as: .path, into: &writer) != nil else {
                 return unsafe TablePath(kind: .badEncoding)
             }
             unsafe key = unsafe UnsafeRawBufferPointer(writer.written)
