@@ -122,6 +122,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
                 drop(slot)
                 return nil
             }
+            let clocks = unsafe clocks
             unsafe clocks[set] |= 1 << UInt8(way)
             return principal
         }
@@ -178,6 +179,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     private mutating func drop(_ slot: Int) {
         unsafe wipe(slots + slot * slotBytes, slotBytes)
         unsafe tags[slot] = 0
+        let clocks = unsafe clocks
         unsafe clocks[slot / Self.ways] &= ~(1 << UInt8(slot % Self.ways))
         count -= 1
     }

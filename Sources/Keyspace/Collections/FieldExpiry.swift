@@ -22,6 +22,7 @@ extension Keyspace {
 
     /// Schedules a key for its earliest field, but not before `notBeforeMs`.
     public mutating func scheduleFields(_ hash: UInt64, notBeforeMs: Int64, at now: Int64) {
+        let fieldSchedule = unsafe fieldSchedule
         if let record = expiringHash(hash, at: now) {
             let dueMs = max(notBeforeMs, unsafe Members(record.value).earliestEndMs)
             unsafe fieldSchedule.pointee.set(hash, dueMs: dueMs)
@@ -59,6 +60,7 @@ extension Keyspace {
     /// Called after every write of a hash.
     @inline(never)
     mutating func awaitFields(of ref: Ref, _ hash: UInt64) {
+        let fieldSchedule = unsafe fieldSchedule
         let dueMs = unsafe Members(records[ref].value).earliestEndMs
         guard dueMs != 0 else { return }
         if let known = unsafe fieldSchedule.pointee.dueMs(of: hash) {

@@ -109,7 +109,8 @@ extension Shard {
 
     private mutating func weigh(_ line: Line, _ place: UInt32, _ bytes: Int) {
         let weight = UInt32(truncatingIfNeeded: bytes)
-        unsafe mail.pending.places[Int(place)].weight &+= weight
+        let places = unsafe mail.pending.places
+        unsafe places[Int(place)].weight &+= weight
         line.deferredBytes &+= weight
     }
 

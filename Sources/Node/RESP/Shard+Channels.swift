@@ -92,6 +92,7 @@ extension Shard {
         _ kind: Channels.Kind
     ) {
         var own = unsafe Self.own(session, kind)
+        let resp = unsafe resp
         let freed = unsafe resp.pointee.channels.unsubscribe(
             own.subscriber, from: name, kind: kind)
         guard freed > 0 else { return }
@@ -137,6 +138,7 @@ extension Shard {
     /// Removes some of the subscriptions whose connections are closed.
     mutating func endSubscriptions() {
         guard unsafe resp.pointee.channels.hasLeaving else { return }
+        let resp = unsafe resp
         let freed = unsafe resp.pointee.channels.takeApart(most: Self.endedPerTurn)
         if freed > 0 { unsafe state.pointee.release(freed) }
     }

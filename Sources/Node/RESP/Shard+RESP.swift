@@ -175,7 +175,7 @@ extension Shard {
         let arriving = unsafe session.pointee.arriving.unsafelyUnwrapped
         if arriving.count + count > arriving.capacity {
             let capacity = max(arriving.count + count, 2 * arriving.capacity)
-            let more = unsafe capacity - arriving.capacity
+            let more = capacity - arriving.capacity
             guard reserveBody(more) else {
                 unsafe state.pointee.out.error(
                     "ERR Too many long commands are arriving at the same time")

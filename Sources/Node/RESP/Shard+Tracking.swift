@@ -92,6 +92,7 @@ extension Shard {
         let isDatabase = (0..<Int64(RESPDatabases.count)).contains {
             store.tables.number(ofDatabase: $0) == change.table
         }
+        let resp = unsafe resp
         if isDatabase { unsafe resp.pointee.invalidated.append(change) }
     }
 
@@ -183,6 +184,7 @@ extension Shard {
         }
         options.heldBytes = held
         if unsafe session.pointee.tracking == nil {
+            let resp = unsafe resp
             unsafe resp.pointee.trackers.insert(line.number)
             unsafe state.pointee.trackers.add(1, ordering: .sequentiallyConsistent)
         }
@@ -193,6 +195,7 @@ extension Shard {
     mutating func stopTracking(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
         guard unsafe session.pointee.tracking != nil else { return }
         unsafe session.pointee.tracking = nil
+        let resp = unsafe resp
         unsafe resp.pointee.trackers.remove(line.number)
         unsafe state.pointee.trackers.subtract(1, ordering: .relaxed)
     }

@@ -132,6 +132,7 @@ public struct HTTPHeadMemo: ~Copyable {
         credit = max(0, credit &- Self.price)
         let entry = Int(connection) & (Self.entryCount &- 1)
         last = entry
+        let serials = unsafe serials
         unsafe serials[entry] &+= 1
         section = unsafe Section(entry: entry, serial: serials[entry])
         unsafe counts[entry] =

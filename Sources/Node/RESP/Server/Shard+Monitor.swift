@@ -166,6 +166,7 @@ extension Shard {
     ) {
         if unsafe !session.pointee.isMonitor {
             unsafe session.pointee.isMonitor = true
+            let resp = unsafe resp
             unsafe resp.pointee.monitors.insert(line.number)
             let desk = unsafe state.pointee.desk
             desk.monitors.add(1, ordering: .relaxed)
@@ -177,6 +178,7 @@ extension Shard {
     mutating func stopMonitoring(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
         guard unsafe session.pointee.isMonitor else { return }
         unsafe session.pointee.isMonitor = false
+        let resp = unsafe resp
         unsafe resp.pointee.monitors.remove(line.number)
         let desk = unsafe state.pointee.desk
         if desk.monitors.subtract(1, ordering: .sequentiallyConsistent).newValue == 0 {
