@@ -1,10 +1,10 @@
 import Glibc
 import Machine
 
-/// `needletail-bench`, from its words to its exit code.
+/// The entry point of `needletail-bench`: takes the arguments and returns the exit code.
 public enum Bench {
     public static func main(_ arguments: [String]) -> Int32 {
-        // A server that closes while we send is counted, not died of.
+        // If the server closes during a send, count the disconnect instead of dying of SIGPIPE.
         signal(SIGPIPE, SIG_IGN)
         do throws(UsageError) {
             switch try Invocation.read(arguments) {

@@ -87,7 +87,8 @@ struct PushRun {
         report.addListening(heard, busiest: listeners.busiest)
     }
 
-    /// Answers what the server used once the warm-up had left it alone with them.
+    /// Holds the streams open. Returns the server's resource usage after they have idled through
+    /// the warm-up.
     private func hold(
         _ listeners: inout Listeners, _ control: UnsafeMutablePointer<RunControl>,
         _ before: ServerFigures, _ report: inout Report
@@ -132,7 +133,7 @@ struct PushRun {
             host: settings.target, headers: headers, isWebSocket: settings.isWebSocket)
     }
 
-    /// Tells this run's events from those of the one before; it need not be secret.
+    /// Distinguishes this run's events from those of the previous run; it need not be secret.
     private var runNumber: UInt32 {
         UInt32(truncatingIfNeeded: WallClock.nowNs() >> 20) ^ UInt32(bitPattern: getpid())
     }

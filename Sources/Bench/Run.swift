@@ -9,7 +9,8 @@ struct RequestRun {
     let maker: DriverMaker
     let headers: [String]
 
-    /// Between the last thread's being ready and the start: all of them have to see it.
+    /// The delay from the last thread being ready to the start, so that all threads see the start
+    /// time.
     static let leadNs: UInt64 = 2_000_000
     /// Keys are written this many at a time to fill the table.
     private static let fillPipeline = 16
@@ -66,7 +67,7 @@ struct RequestRun {
         return plan
     }
 
-    /// The whole divided evenly; the first take what is left over.
+    /// One thread's even share of `whole`. The first threads take the remainder.
     static func share(_ whole: Int, _ thread: Int, _ threads: Int) -> Int {
         whole / threads + (thread < whole % threads ? 1 : 0)
     }

@@ -1,15 +1,15 @@
 import Glibc
 import Wire
 
-/// What `watch` prints of an event: for people a coloured line with the new value, for programs the
-/// event as it came.
+/// Formats an event for `watch`: a coloured line with the new value for people, the raw event for
+/// programs.
 struct ChangeText {
-    /// `.state=delayed`: only changes after which this member of the value is so.
+    /// `.state=delayed`: passes only changes whose new value has this member with this content.
     struct Filter: Equatable {
         let path: [[UInt8]]
         let wanted: [UInt8]
 
-        /// Nil for a word that is no filter.
+        /// nil if the word is not a filter.
         init?(_ word: [UInt8]) {
             guard word.first == UInt8(ascii: "."), let sign = word.firstIndex(of: UInt8(ascii: "="))
             else { return nil }
@@ -31,7 +31,7 @@ struct ChangeText {
     var filters: [Filter] = []
     var isForPeople = false
 
-    /// A line, or nothing where a filter does not take it. `time` is shown to people.
+    /// The line for an event; nil if a filter rejects the event. `time` is shown to people.
     func line(_ event: [UInt8], time: String) -> [UInt8]? {
         let record = JSONView.member(Array("value".utf8), of: event)
         let value = record.flatMap { JSONView.member(Array("value".utf8), of: $0) }
@@ -45,7 +45,7 @@ struct ChangeText {
                 !$0.isNewline && $0 != "\u{1B}"
             }
         }
-        // Dark, bold, and red for what is gone.
+        // The time is grey, the key bold, and a removal red.
         var line = "\u{1B}[90m\(time)\u{1B}[0m \u{1B}[1m\(text("table"))/\(text("key"))\u{1B}[0m "
         if let value {
             line += String(decoding: value, as: UTF8.self)
@@ -64,9 +64,9 @@ struct ChangeText {
     }
 }
 
-/// Members of JSON that somebody else has written.
+/// Reads members of received JSON.
 enum JSONView {
-    /// The value of a member, as it stands there.
+    /// The raw text of a member's value.
     static func member(_ name: [UInt8], of json: [UInt8]) -> [UInt8]? {
         unsafe json.withUnsafeBytes { bytes in
             var members = unsafe JSONMembers(bytes)

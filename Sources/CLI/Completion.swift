@@ -1,19 +1,18 @@
 import Wire
 
-/// What a line may go on with: names on Tab, and in grey the arguments that are still to come. All
-/// of it is read from the command table.
+/// Completion from the command table: names on Tab, and a grey hint with the remaining arguments.
 enum Completion {
     /// Words that this program itself understands.
     static let ownWords = ["clear", "connect", "exit", "help", "quit", "watch"]
 
     // MARK: Tab
 
-    /// Whole lines that may stand in place of `text`.
+    /// The completed lines that may replace `text`.
     static func candidates(for text: String) -> [String] {
         let start = text.lastIndex { $0.isWhitespace }.map { text.index(after: $0) }
         let before = String(text[..<(start ?? text.startIndex)])
         let word = String(text[(start ?? text.startIndex)...])
-        // Only of the line the cursor is on.
+        // Use only the line that the cursor is on.
         let line = before.split(separator: "\n", omittingEmptySubsequences: false).last ?? ""
         return words(after: line.split(separator: " ").map(String.init), beginningWith: word)
             .map { before + $0 }
@@ -42,7 +41,8 @@ enum Completion {
         return matches(tokens(of: rest.joined(separator: " ")).map { $0.lowercased() }, word)
     }
 
-    /// What a key's name begins with, where the word at the end of the text is one: the server knows the rest.
+    /// The last word of the text, if it is the prefix of a key. The server supplies the
+    /// completions.
     static func beginningOfKey(in text: String) -> String? {
         let line = text.split(separator: "\n", omittingEmptySubsequences: false).last ?? ""
         guard case .words(let split) = Words.split(Array(line.utf8)), split.count > 1,
@@ -60,7 +60,7 @@ enum Completion {
         return words.last
     }
 
-    /// In capitals unless small letters were begun with.
+    /// The names that begin with `word`, in upper case unless `word` has lower-case letters.
     private static func matches(_ names: [String], _ word: String) -> [String] {
         let lower = word.lowercased()
         let found = Set(names.filter { $0.hasPrefix(lower) }).sorted()
@@ -68,7 +68,7 @@ enum Completion {
         return isSmall ? found : found.map { $0.uppercased() }
     }
 
-    /// The words of a syntax that are to be typed as they stand.
+    /// The literal keywords in a syntax line.
     private static func tokens(of syntax: String) -> [String] {
         syntax.split { " []|".contains($0) }.map(String.init)
             .filter { $0.count > 1 && $0.allSatisfy { $0.isUppercase || $0.isNumber } }
@@ -76,7 +76,7 @@ enum Completion {
 
     // MARK: Hints
 
-    /// What is still to be typed, with a blank before it where one is missing.
+    /// The arguments that remain to be typed, with a leading space if one is needed.
     static func hint(for text: String) -> String {
         let line = text.split(separator: "\n", omittingEmptySubsequences: false).last ?? ""
         guard case .words(let split) = Words.split(Array(line.utf8)), !split.isEmpty else {
@@ -103,7 +103,7 @@ enum Completion {
         return (isWordOver ? "" : " ") + rest.joined(separator: " ")
     }
 
-    /// A syntax line in parts: names, and what stands in brackets as one.
+    /// Splits a syntax line into names and bracketed groups.
     static func parts(of syntax: String) -> [String] {
         var parts: [String] = []
         var part = ""
@@ -137,7 +137,7 @@ enum Completion {
             }
             let token = word.uppercased()
             guard let place = parts.firstIndex(where: { tokens(of: $0).contains(token) }) else {
-                // One more of what may come any number of times.
+                // A repeatable argument stays in the hint.
                 if !first.contains("...") { parts.removeFirst() }
                 continue
             }

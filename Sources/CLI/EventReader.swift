@@ -1,15 +1,15 @@
-/// Server-sent events out of bytes, in any pieces.
+/// Parses Server-Sent Events, however the bytes are split.
 struct EventReader {
     struct Event: Equatable {
-        /// Empty for data; the word of a control message.
+        /// Empty for data; the name of a control message.
         var name = ""
         var data = ""
         var id: String?
     }
 
-    /// Where to go on from after a break.
+    /// The id to resume from after a disconnect.
     private(set) var lastID: String?
-    /// How long the server asks to be left alone before.
+    /// The reconnect delay that the server asked for.
     private(set) var retryMs: Int?
 
     private var line: [UInt8] = []
@@ -17,7 +17,7 @@ struct EventReader {
     private var event = Event()
     private var hasData = false
 
-    /// An event of this length is no server's of ours; what comes beyond is dropped.
+    /// Our server never sends an event this long. Bytes past the limit are dropped.
     private static let lineBytesMax = 64 << 20
 
     mutating func feed(_ bytes: [UInt8]) -> [Event] {
@@ -37,7 +37,7 @@ struct EventReader {
         return events
     }
 
-    /// A new connection begins with a new line; what was half said is forgotten.
+    /// Discards the incomplete line and event before a new connection begins.
     mutating func restart() {
         line = []
         event = Event()

@@ -1,8 +1,8 @@
 import Glibc
 
-/// The lines of the past, and their file.
+/// The command history and its file.
 struct History {
-    /// As redis-cli has it; older ones fall out.
+    /// The same limit as in redis-cli. Older lines are dropped.
     static let linesMax = 1000
 
     private(set) var lines: [String] = []
@@ -18,7 +18,7 @@ struct History {
         Files.replace(path, with: Array((lines.joined(separator: "\n") + "\n").utf8))
     }
 
-    /// Each line is written at once: what several prompts were told ends up in the file together.
+    /// Appends each line to the file at once, so that concurrent prompts share one history.
     mutating func add(_ line: String) {
         let line = line.split(separator: "\n").joined(separator: "\\n")
         guard !line.isEmpty, line != lines.last, !Self.isSecret(line) else { return }
@@ -42,7 +42,7 @@ struct History {
     }
 }
 
-/// The few things that are done with files. A failure here costs a history, and no more.
+/// File helpers. A failure here loses only the history.
 enum Files {
     static func read(_ path: String) -> [UInt8]? {
         let fd = unsafe open(path, O_RDONLY | O_CLOEXEC)
@@ -77,7 +77,7 @@ enum Files {
         close(fd)
     }
 
-    /// All of it; false when the other end is gone.
+    /// Writes all bytes. False: the other end is closed.
     @discardableResult
     static func write(_ fd: Int32, _ bytes: [UInt8]) -> Bool {
         var written = 0

@@ -1,4 +1,4 @@
-/// One thing that was done at the keyboard.
+/// One keyboard input.
 enum Key: Equatable, Sendable {
     case character(Character)
     /// Text that was pasted in one go, with its line breaks as line feeds.
@@ -11,25 +11,25 @@ enum Key: Equatable, Sendable {
     case left, right, up, down, home, end, wordLeft, wordRight
 }
 
-/// From a terminal's bytes to keys, however the bytes are split.
+/// Decodes a terminal's bytes into keys, however the bytes are split.
 ///
-/// A lone escape byte is a key as well as the beginning of many: it is one once the terminal has
-/// nothing more to say (`settle`).
+/// An escape byte is either the Escape key or the start of a sequence. It counts as the key when no
+/// more bytes follow (`settle`).
 struct KeyReader {
     private var bytes: [UInt8] = []
     private var paste: [UInt8]?
 
     private static let pasteStart = Array("\u{1B}[200~".utf8)
     private static let pasteEnd = Array("\u{1B}[201~".utf8)
-    /// Longer sequences than this are no terminal's.
+    /// No terminal sends a longer escape sequence.
     private static let sequenceMax = 32
 
-    /// Bytes wait for what follows them.
+    /// Whether buffered bytes need more input.
     var isPending: Bool { !bytes.isEmpty }
 
     mutating func feed(_ more: [UInt8]) { bytes += more }
 
-    /// No more is coming soon: an escape is a key of its own.
+    /// Call this when no more input arrives: a pending escape byte then becomes the Escape key.
     mutating func settle() -> Key? {
         guard paste == nil, bytes.first == 0x1B else { return nil }
         bytes.removeFirst()
@@ -70,8 +70,8 @@ struct KeyReader {
         }
     }
 
-    /// The bytes of the scalar at the beginning, nil where some are still to come. What is no
-    /// UTF-8 is taken byte by byte, and shown as a replacement character.
+    /// The byte count of the first Unicode scalar; nil if it is incomplete. Invalid UTF-8 is
+    /// consumed byte by byte, and shown as a replacement character.
     private static func scalarCount(_ bytes: [UInt8]) -> Int? {
         let wanted =
             switch bytes[0] {
@@ -98,7 +98,7 @@ struct KeyReader {
                 .joined(separator: "\n")
             return .pasted(String(plain.map { $0 == "\r" ? "\n" : $0 }))
         }
-        // The end may have begun in what is there.
+        // The last bytes may be the start of the end-of-paste marker.
         let keep = min(bytes.count, end.count - 1)
         paste = (paste ?? []) + bytes[..<(bytes.count - keep)]
         bytes.removeFirst(bytes.count - keep)

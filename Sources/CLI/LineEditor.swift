@@ -1,4 +1,4 @@
-/// The line that is being written: keys in, what to do out. It draws nothing and reads nothing.
+/// Edits the input line: takes keys and returns actions. It does no I/O.
 ///
 /// Positions count characters as people see them, so a letter with its accents or an emoji of
 /// several scalars is one step.
@@ -6,11 +6,11 @@ struct LineEditor {
     enum Action: Equatable {
         /// The line may look different now.
         case redraw
-        /// It is finished.
+        /// The line is complete.
         case submit(String)
-        /// It was given up (Ctrl-C).
+        /// The user cancelled the line (Ctrl-C).
         case interrupt
-        /// There is no more to come (Ctrl-D on an empty line).
+        /// End of input (Ctrl-D on an empty line).
         case end
         case clearScreen
         case bell
@@ -18,11 +18,11 @@ struct LineEditor {
 
     private(set) var line: [Character] = []
     private(set) var cursor = 0
-    /// The search for a line of the past, while there is one.
+    /// The history search, while one is active.
     private(set) var search: Search?
 
     private var history: [String]
-    /// Which line of the past is shown; one beyond the last is the line that is being written.
+    /// The index of the history line that is shown. One past the last means the new line.
     private var place: Int
     private var draft: [Character] = []
     private var killed: [Character] = []
@@ -42,7 +42,7 @@ struct LineEditor {
         var shown: Int
     }
 
-    /// What may stand in place of the text before the cursor.
+    /// Returns the completions that may replace the text before the cursor.
     typealias Candidates = (String) -> [String]
 
     init(history: [String] = []) {
@@ -145,7 +145,7 @@ struct LineEditor {
         return .redraw
     }
 
-    /// An open quote holds the line open: its rest follows on the next.
+    /// While a quote is open, Enter inserts a line break instead of submitting.
     private mutating func enter() -> Action {
         if Words.commands(in: Array(text.utf8)).contains(where: { Words.split($0) == .open }) {
             cursor = line.count
@@ -159,7 +159,7 @@ struct LineEditor {
     // MARK: Text
 
     private mutating func insert(_ characters: [Character]) {
-        // Joined as text, so that an accent that follows its letter becomes one with it.
+        // Join as a string, so that a combining accent merges with the letter before it.
         let before = String(line[..<cursor]) + String(characters)
         let rest = line[cursor...]
         line = Array(before)
@@ -177,7 +177,7 @@ struct LineEditor {
             lastKilled = wasKilled
             return
         }
-        // What is killed in one go comes back in one go.
+        // Consecutive kills are joined, so one yank restores them all.
         let piece = Array(line[range])
         if !wasKilled {
             killed = piece
@@ -212,7 +212,7 @@ struct LineEditor {
         return at
     }
 
-    // MARK: The past
+    // MARK: History
 
     private mutating func recall(_ wanted: Int) -> Action {
         guard wanted >= 0, wanted <= history.count, wanted != place else { return .bell }
@@ -222,7 +222,7 @@ struct LineEditor {
         return .redraw
     }
 
-    /// Keys that are the search's own; nil ends it and the key is the line's.
+    /// Handles a key during a search. nil: the search ends, and the key goes to normal editing.
     private mutating func pressInSearch(_ key: Key) -> Action? {
         guard var search else { return nil }
         switch key {
@@ -289,7 +289,7 @@ struct LineEditor {
 }
 
 extension Character {
-    /// A part of a word, for moving by words.
+    /// Whether the character is part of a word, for moving by words.
     fileprivate var isWord: Bool { isLetter || isNumber || self == "_" }
 
     fileprivate var isControl: Bool {

@@ -1,7 +1,7 @@
 import Glibc
 import Wire
 
-/// One connection to a server, with its bytes as they come.
+/// One connection to a server, as a stream of bytes.
 final class Link {
     enum Heard: Equatable {
         case bytes([UInt8])
@@ -19,7 +19,7 @@ final class Link {
 
     deinit { close(fd) }
 
-    /// A connection, or what the system says.
+    /// Connects, or returns the system's error.
     static func open(host: String, port: UInt16) -> Result<Link, LinkFailure> {
         var hints = unsafe addrinfo()
         unsafe hints.ai_family = AF_UNSPEC
@@ -62,7 +62,7 @@ final class Link {
 
     static func text(of code: Int32) -> String { unsafe String(cString: strerror(code)) }
 
-    /// Speaks TLS from here on; nil, or why it does not.
+    /// Starts TLS on the connection. Returns the error, or nil on success.
     func secure(host: String, checksNames: Bool) -> String? {
         switch SecureLink.open(fd, host: host, checksNames: checksNames) {
         case .success(let link):
@@ -88,7 +88,7 @@ final class Link {
         return true
     }
 
-    /// Sends what finds room now, and answers with how many bytes that was; nil when the connection is lost.
+    /// Sends without blocking. Returns the number of bytes sent; nil if the connection is lost.
     func sendSome(_ bytes: ArraySlice<UInt8>) -> Int? {
         if bytes.isEmpty { return 0 }
         let count = unsafe bytes.withUnsafeBytes { all in
@@ -100,13 +100,13 @@ final class Link {
         return count > 0 ? count : nil
     }
 
-    /// Until there is room to send, or something to hear.
+    /// Waits until the socket is writable or readable.
     func waitToSend() {
         var wanted = pollfd(fd: fd, events: Int16(POLLIN | POLLOUT), revents: 0)
         _ = unsafe poll(&wanted, 1, -1)
     }
 
-    /// What comes next, within a time (negative: whenever).
+    /// Waits at most `limit` milliseconds for input (negative: no limit).
     func receive(withinMs limit: Int32 = -1) -> Heard {
         var wanted = [
             pollfd(fd: fd, events: Int16(POLLIN), revents: 0),
@@ -134,7 +134,7 @@ final class Link {
         }
     }
 
-    /// Whether the other side has ended while nothing was asked.
+    /// Whether the server has closed the connection while it was idle.
     var isOver: Bool {
         var byte: UInt8 = 0
         let count = unsafe recv(fd, &byte, 1, Int32(MSG_PEEK) | Int32(MSG_DONTWAIT))

@@ -1,10 +1,10 @@
 import Glibc
 import Wire
 
-/// `--pipe`: commands as they are on the wire, from standard input, as fast as the server takes them.
+/// `--pipe`: sends raw RESP commands from standard input, as fast as the server takes them.
 ///
-/// Replies are read while commands are still being sent: else both sides would wait for each other once
-/// their buffers are full.
+/// Replies are read while commands are still being sent: else both sides would wait for each other
+/// once their buffers are full.
 struct Pipe {
     private let link: Link
     private var parser = RESPReplyParser()
@@ -21,11 +21,11 @@ struct Pipe {
         self.printError = printError
     }
 
-    /// False where a command failed, or the connection.
+    /// False if a command or the connection failed.
     mutating func run() -> Bool {
         var unsent: ArraySlice<UInt8> = []
         var hasEnded = false
-        // Its reply is the last: all others have come by then.
+        // The reply with this marker comes last, so all other replies have arrived by then.
         let mark = Array("needletail-cli \(getpid())".utf8)
         while true {
             if unsent.isEmpty, !hasEnded {

@@ -4,7 +4,7 @@ import Glibc
 public enum Program {
     private static let usageError: Int32 = 64
 
-    /// Ends with the exit status.
+    /// Returns the exit status.
     public static func main(_ arguments: [[UInt8]]) -> Int32 {
         let environment = { (name: String) -> String? in
             guard let value = unsafe getenv(name) else { return nil }
@@ -21,7 +21,7 @@ public enum Program {
             return usageError
         case .run(let read): settings = read
         }
-        // A pipe that nobody reads any more is an error of write's, not the end.
+        // Writing to a closed pipe must return an error instead of ending the process.
         signal(SIGPIPE, SIG_IGN)
         if settings.showsPassword, settings.warnsOfPassword {
             printError(
@@ -69,7 +69,7 @@ public enum Program {
         return line
     }
 
-    /// The command of the command line, as often as was asked.
+    /// Runs the command from the command line, as often as requested.
     private static func runOnce(_ settings: Settings, _ form: ReplyText.Form) -> Int32 {
         var session = Session(settings, form: form, isInteractive: false)
         var status: Int32 = 0
@@ -85,10 +85,10 @@ public enum Program {
         return status
     }
 
-    /// A command a line. An empty line is none; a line that can't be read is an error, not the
-    /// end.
+    /// Runs one command per input line, and skips empty lines. An invalid line is an error, but
+    /// does not end the run.
     private static func runInput(_ settings: Settings, _ form: ReplyText.Form) -> Int32 {
-        // Live updates have no end that the next line could wait for.
+        // `watch` is off here: it never ends, so the next line would never run.
         var session = Session(settings, form: form, isInteractive: false, watches: false)
         var status: Int32 = 0
         var unread: [UInt8] = []

@@ -1,6 +1,6 @@
 import Glibc
 
-/// The prompt: reads lines with the editor and hands them to the session, until it is told to end.
+/// The prompt: reads lines with the editor and hands them to the session, until the user quits.
 struct Prompt {
     let terminal: Terminal
     var session: Session
@@ -30,7 +30,7 @@ struct Prompt {
         }
     }
 
-    /// A text may be several lines, each a command. True when that was the last.
+    /// Runs each line of the text as a command. True: the user quit.
     private mutating func runCommands(_ text: [UInt8]) -> Bool {
         let commands = Words.commands(in: text)
         for command in commands {
@@ -38,7 +38,7 @@ struct Prompt {
             switch Words.split(command) {
             case .open, .wrong: Program.printError("Invalid argument(s)")
             case .words(let words):
-                // Of several, each is shown with what it answers.
+                // With several commands, echo each one before its reply.
                 if commands.count > 1 {
                     Files.write(1, Array(session.prompt.utf8) + command + [10])
                 }
@@ -59,7 +59,7 @@ struct Prompt {
             // Several keys that came at once are drawn once.
             var isStale = false
             while let key = keys.next() ?? settled() {
-                // The editor is busy while it asks for names, so a copy of the session answers.
+                // `press` mutates `self`, so the completion closure uses a copy of the session.
                 var asked = session
                 let action = editor.press(key) { text in
                     guard let start = Completion.beginningOfKey(in: text) else {

@@ -1,9 +1,9 @@
 import Wire
 
-/// A reply as text, to the byte as redis-cli has it.
+/// Formats a reply byte for byte as redis-cli does.
 struct ReplyText {
     enum Form: Equatable, Sendable {
-        /// For people: types are told, strings are quoted, nested values are indented.
+        /// For people: types are shown, strings are quoted, nested values are indented.
         case standard
         /// For programs: values and line ends, nothing else.
         case raw
@@ -97,7 +97,7 @@ struct ReplyText {
             add(" => ")
             let start = text.count
             standard(pair.1, indent: indent + width + 2)
-            // What takes several rows begins on one of its own.
+            // A value with several rows begins on a new row.
             if pair.1.isAggregate, text[start...].dropLast().contains(0x0A) {
                 text.insert(contentsOf: Array(("\n" + spaces(indent + width + 2)).utf8), at: start)
             }
@@ -206,7 +206,7 @@ struct ReplyText {
         }
     }
 
-    /// What is no UTF-8 is shown as in a quoted string, byte by byte.
+    /// Invalid UTF-8 is escaped as in a quoted string, byte by byte.
     private mutating func jsonString(_ bytes: [UInt8]) {
         guard String(validating: bytes, as: UTF8.self) != nil else {
             return jsonString(Array(Words.quoted(bytes).dropFirst().dropLast()))

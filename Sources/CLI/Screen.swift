@@ -1,11 +1,11 @@
-/// What a line looks like on a terminal: bytes that draw it over what was drawn before.
+/// Produces the terminal output that redraws the input line.
 ///
-/// A long line goes over several rows, and a line break in it begins one. Everything is drawn anew
-/// at each key, in one write, so nothing depends on what the terminal did before.
+/// A long line goes over several rows, and a line break in it begins a new row. Everything is drawn
+/// anew at each key, in one write, so nothing depends on what the terminal did before.
 struct Screen {
     private var rowOfCursor = 0
 
-    /// Draws the prompt, the line and, behind it in grey, the hint.
+    /// Draws the prompt, the line, and then the hint in grey.
     mutating func draw(
         prompt: String, line: [Character], cursor: Int, hint: String, columns: Int
     ) -> [UInt8] {
@@ -20,7 +20,7 @@ struct Screen {
             if place + 1 == cursor { atCursor = (pen.row, pen.column) }
         }
         if cursor == line.count, !hint.isEmpty {
-            // A hint is no reason to take another row.
+            // Truncate the hint so that it does not wrap.
             let room = pen.columns - pen.column - 1
             var shown = ""
             var width = 0
@@ -40,14 +40,14 @@ struct Screen {
         return Array(text.utf8)
     }
 
-    /// What is written next begins on a row of its own, below the line.
+    /// Draws the final line and moves the cursor to a new row below it.
     mutating func leave(prompt: String, line: [Character], columns: Int) -> [UInt8] {
         let drawn = draw(prompt: prompt, line: line, cursor: line.count, hint: "", columns: columns)
         rowOfCursor = 0
         return drawn + Array("\r\n".utf8)
     }
 
-    /// Everything gone; the line is drawn at the top.
+    /// Clears the screen. The line is then drawn at the top.
     mutating func clear() -> [UInt8] {
         rowOfCursor = 0
         return Array("\u{1B}[H\u{1B}[2J".utf8)
@@ -65,11 +65,12 @@ struct Screen {
                 return
             }
             let width = character.columns
-            // A wide character does not stand over an edge.
+            // A wide character that does not fit moves to the next row.
             if column + width > columns { newRow(&text) }
             text.append(character)
             column += width
-            // At the edge terminals differ in where they are: the row is ended for them.
+            // Terminals differ in where they leave the cursor at the right edge, so wrap
+            // explicitly.
             if column == columns { newRow(&text) }
         }
 
@@ -82,8 +83,8 @@ struct Screen {
 }
 
 extension Character {
-    /// How many columns terminals give it: none to marks that join what is before, two to the
-    /// wide letters of East Asia and to emoji.
+    /// The width in terminal columns: 0 for combining marks, 2 for wide East Asian letters and
+    /// emoji.
     var columns: Int {
         guard let first = unicodeScalars.first else { return 0 }
         if unicodeScalars.contains(where: { $0.value == 0xFE0F }) { return 2 }

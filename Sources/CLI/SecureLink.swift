@@ -16,7 +16,8 @@ import Glibc
         unsafe SSL_CTX_free(context)
     }
 
-    /// Shakes hands, or says why not. Names are checked against the system's authorities.
+    /// Performs the TLS handshake, or returns the error. Certificates are checked against the
+    /// system's authorities.
     static func open(
         _ fd: Int32, host: String, checksNames: Bool
     ) -> Result<SecureLink, LinkFailure> {
@@ -27,7 +28,8 @@ import Glibc
         }
         let link = unsafe SecureLink(handle: handle, context: context)
         if checksNames {
-            // A library that is linked in looks where it was built to; distributions keep them here.
+            // A statically linked OpenSSL searches its build-time paths, so add the distributions'
+            // CA bundle.
             unsafe SSL_CTX_set_default_verify_paths(context)
             unsafe SSL_CTX_load_verify_locations(context, "/etc/ssl/certs/ca-certificates.crt", nil)
             unsafe SSL_set_verify(handle, SSL_VERIFY_PEER, nil)
@@ -59,7 +61,7 @@ import Glibc
         return .success(link)
     }
 
-    /// Bytes that were decrypted already: the socket may be silent.
+    /// Whether decrypted bytes are buffered. The socket may then not be readable.
     var hasPending: Bool { unsafe SSL_pending(handle) > 0 }
 
     func send(_ bytes: [UInt8]) -> Bool {
@@ -67,7 +69,7 @@ import Glibc
             || SSL_write(handle, bytes, Int32(clamping: bytes.count)) == bytes.count
     }
 
-    /// Empty: the other side has ended.
+    /// Returns no bytes if the peer has closed the connection.
     func receive() -> [UInt8] {
         var piece = [UInt8](repeating: 0, count: 1 << 14)
         let count = unsafe SSL_read(handle, &piece, Int32(piece.count))

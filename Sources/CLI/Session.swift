@@ -6,7 +6,7 @@ import Wire
 struct Session {
     enum Outcome: Equatable {
         case done
-        /// The server, or what there is of it, says no.
+        /// The server returned an error or could not be reached.
         case failed
         case quit
     }
@@ -14,14 +14,14 @@ struct Session {
     private(set) var settings: Settings
     private let form: ReplyText.Form
     private let isInteractive: Bool
-    /// Whether `watch table/key` is for this program.
+    /// Whether this program handles `watch table/key` itself.
     private let watches: Bool
     private var link: Link?
     private var parser = RESPReplyParser()
     private var database: Int
     private(set) var isInTransaction = false
 
-    /// A cluster that sends a command round in circles is given up on.
+    /// The limit on cluster redirections of one command, which stops redirect loops.
     private static let hopsMax = 16
 
     init(
@@ -43,7 +43,7 @@ struct Session {
 
     var isConnected: Bool { link != nil }
 
-    // MARK: Telling
+    // MARK: Output
 
     private func out(_ bytes: [UInt8]) { Files.write(1, bytes) }
 
@@ -114,8 +114,8 @@ struct Session {
         return nextReply()
     }
 
-    /// Replies for this program rather than for its user, to commands that are sent together; nil when one is
-    /// missing, and why was said.
+    /// Pipelines commands and returns their replies without printing them. nil: a reply is missing,
+    /// and the error has been printed.
     mutating func replies(to commands: [[[UInt8]]]) -> [RESPValue]? {
         if link == nil, !connect() { return nil }
         guard let link, link.send(commands.flatMap(Self.request)) else { return nil }
@@ -139,7 +139,7 @@ struct Session {
     private static let pagesOfNames = 20
     private static let namesMax = 100
 
-    /// Names of keys for the prompt, as far as a moment's look finds them. Those that need quotes are left out.
+    /// The key names that a brief scan finds, for completion. Names that need quotes are left out.
     mutating func names(beginningWith start: String) -> [String] {
         guard link?.isOver == false, !isInTransaction else { return [] }
         let special = Set("*?[]\\")
@@ -160,7 +160,7 @@ struct Session {
         return found.sorted()
     }
 
-    /// The connection, after the login, for who speaks on it alone.
+    /// Hands the logged-in connection to the caller for exclusive use.
     mutating func takeLink() -> Link? {
         guard link != nil || connect() else { return nil }
         defer { link = nil }
@@ -197,11 +197,11 @@ struct Session {
 
     // MARK: Commands
 
-    /// Carries out one command, `settings.times` over.
+    /// Runs one command. At the prompt, a leading number repeats it.
     mutating func run(_ words: [[UInt8]]) -> Outcome {
         var words = words
         var times = 1
-        // `5 PING` at the prompt is five of them.
+        // `5 PING` at the prompt runs PING five times.
         if isInteractive, words.count > 1,
             let number = Int(String(decoding: words[0], as: UTF8.self))
         {
@@ -234,7 +234,7 @@ struct Session {
         return exchange(words, name: name, isPlain: Self.isPlain(text), named: first)
     }
 
-    /// Words that are for this program; nil for all that is the server's.
+    /// Runs a built-in command of this program; nil if the command is for the server.
     private mutating func own(_ name: String, _ text: [String], _ words: [[UInt8]]) -> Outcome? {
         switch name {
         case "help", "?":
@@ -249,7 +249,7 @@ struct Session {
             settings.host = text[1]
             settings.port = port
             return connect() ? .done : .failed
-        // WATCH is the server's; `watch table/key` in small letters is ours.
+        // WATCH goes to the server. Lower-case `watch table/key` is the built-in command.
         case "watch"
         where watches && text[0] == "watch" && !isInTransaction && words.count > 1
             && words.dropFirst().allSatisfy({
@@ -277,7 +277,8 @@ struct Session {
         while true {
             switch answer {
             case .interrupted:
-                // The reply may still come, and would be taken for the next one's.
+                // Reconnect: the reply may still arrive, and would be mistaken for that of the next
+                // command.
                 link = nil
                 _ = connect()
                 return .failed
@@ -288,7 +289,7 @@ struct Session {
                 }
                 return .failed
             case .reply(.push(let items)) where !streams:
-                // Said unasked, between a command and its reply.
+                // A push message arrived between the command and its reply.
                 out(ReplyText.render(.push(items), form))
                 answer = nextReply()
             case .reply(.error(let bytes)) where hops < Self.hopsMax && follow(bytes):
@@ -303,14 +304,14 @@ struct Session {
         }
     }
 
-    /// What comes until Ctrl-C, or until the connection ends.
+    /// Prints incoming messages until Ctrl-C, or until the connection ends.
     private mutating func listen() -> Outcome {
         if isInteractive { out(Array("Reading messages... (press Ctrl-C to quit)\n".utf8)) }
         while true {
             switch nextReply() {
             case .reply(let value): _ = show(value)
             case .interrupted:
-                // A connection of its own is the way out that every server knows.
+                // Reconnect: that ends the message stream on every server.
                 link = nil
                 return connect() ? .done : .failed
             case .lost(let why):
@@ -320,7 +321,7 @@ struct Session {
         }
     }
 
-    /// Goes where a cluster says a key is; false when the error says nothing of the kind.
+    /// Follows a MOVED or ASK redirection. False: the error is not a redirection.
     private mutating func follow(_ error: [UInt8]) -> Bool {
         let words = String(decoding: error, as: UTF8.self).split(separator: " ")
         guard words.count == 3, words[0] == "MOVED" || words[0] == "ASK",
@@ -338,7 +339,7 @@ struct Session {
         return true
     }
 
-    /// What a command that was carried out has changed.
+    /// Updates the session's state after a command has run.
     private mutating func note(_ name: String, _ words: [[UInt8]], _ value: RESPValue) {
         let text = words.map { String(decoding: $0, as: UTF8.self) }
         switch name {

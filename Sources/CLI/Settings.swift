@@ -121,7 +121,7 @@ struct Settings: Equatable, Sendable {
         "-h", "-p", "-u", "-a", "--user", "--pass", "-n", "-r", "-i", "--pattern",
     ]
 
-    /// The refusal, if the value is none the option takes.
+    /// Sets an option. Returns the error message if the value is invalid.
     private mutating func set(_ flag: String, _ value: String) -> String? {
         switch flag {
         case "-h": host = value
@@ -195,7 +195,7 @@ struct Settings: Equatable, Sendable {
         return true
     }
 
-    /// With `%40` and the like read back.
+    /// Decodes percent escapes such as `%40`.
     private func unescaped(_ text: Substring) -> String {
         var bytes: [UInt8] = []
         var rest = Array(text.utf8)[...]

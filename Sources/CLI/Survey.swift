@@ -1,8 +1,8 @@
 import Glibc
 import Wire
 
-/// What a server holds and how it does, without a command for it: `--scan`, `--bigkeys`, `--stat`,
-/// `--latency`. Each asks as an ordinary client does, a little at a time, so others are served meanwhile.
+/// Inspects a server's data and load: `--scan`, `--bigkeys`, `--stat`, `--latency`. Each sends
+/// ordinary commands, a few at a time, so other clients are served meanwhile.
 struct Survey {
     enum Kind: Equatable, Sendable { case scan, bigKeys, stat, latency }
 
@@ -52,7 +52,7 @@ struct Survey {
         var biggest: (key: [UInt8], size: Int64)?
     }
 
-    /// How each type of value is measured, and in what.
+    /// The command that measures each type of value, and its unit.
     private static let measures: [(type: String, command: String, unit: String)] = [
         ("string", "STRLEN", "bytes"), ("list", "LLEN", "items"), ("hash", "HLEN", "fields"),
         ("set", "SCARD", "members"), ("zset", "ZCARD", "members"), ("stream", "XLEN", "entries"),
@@ -147,7 +147,7 @@ struct Survey {
 
     // MARK: Latency
 
-    /// From a PING to its PONG. On a terminal until Ctrl-C, elsewhere for a second.
+    /// Measures the round trip of PING: until Ctrl-C on a terminal, otherwise for a second.
     private mutating func measureLatency() -> Bool {
         var least = UInt64.max
         var most: UInt64 = 0

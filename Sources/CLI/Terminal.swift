@@ -1,17 +1,18 @@
 import Glibc
 
-/// The terminal as the system has it: its modes, its width, its bytes.
+/// Access to the terminal: its modes, its width and its input.
 struct Terminal {
     private var original = termios()
 
-    /// nil where standard input is no terminal.
+    /// nil if standard input is not a terminal.
     init?() {
         guard isatty(0) == 1, unsafe tcgetattr(0, &original) == 0 else { return nil }
     }
 
     static var isOutput: Bool { isatty(1) == 1 }
 
-    /// Keys come one by one, unseen, and Ctrl-C is one of them. Bytes that were typed ahead stay.
+    /// Enters raw mode: keys arrive one by one without echo, including Ctrl-C. Typed-ahead input is
+    /// kept.
     func enterEditing() {
         var raw = original
         raw.c_lflag &= ~tcflag_t(ECHO | ICANON | IEXTEN | ISIG)
@@ -34,7 +35,7 @@ struct Terminal {
         _ = unsafe tcsetattr(0, TCSADRAIN, &waiting)
     }
 
-    /// What is typed is not shown; for a password.
+    /// Turns echo off, for a password.
     func enterSecret() {
         var secret = original
         secret.c_lflag &= ~tcflag_t(ECHO)
@@ -54,7 +55,7 @@ struct Terminal {
 
     enum Typed { case bytes([UInt8]), nothing, ended }
 
-    /// What was typed; waits for it at most so long (negative: for ever).
+    /// Reads typed bytes, waiting at most `limit` milliseconds (negative: no limit).
     func read(withinMs limit: Int32) -> Typed {
         var wanted = pollfd(fd: 0, events: Int16(POLLIN), revents: 0)
         let ready = unsafe poll(&wanted, 1, limit)
@@ -66,7 +67,7 @@ struct Terminal {
     }
 }
 
-/// Ctrl-C while a command runs: seen as bytes in a pipe, so that a wait can be ended by it.
+/// Turns Ctrl-C during a command into bytes in a pipe, so that it can interrupt a wait.
 enum Interrupt {
     private nonisolated(unsafe) static var ends: (read: Int32, write: Int32) = (-1, -1)
 

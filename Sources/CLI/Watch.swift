@@ -1,7 +1,7 @@
 import Glibc
 
-/// `watch table/key …`: live updates over HTTP, a line each, until Ctrl-C or the end of
-/// the process. A broken connection is taken up again from the last event.
+/// `watch table/key …`: live updates over HTTP, a line each, until Ctrl-C or the end of the
+/// process. After a disconnect it resumes from the last event.
 struct Watch {
     let host: String
     let port: UInt16
@@ -14,7 +14,7 @@ struct Watch {
 
     private static let retryMs = 2000
 
-    /// True when it ended because it was told to.
+    /// True if the user ended the watch.
     func run() -> Bool {
         var reader = EventReader()
         var wasConnected = false
@@ -110,7 +110,8 @@ struct Watch {
         return Array((text + "\r\n").utf8)
     }
 
-    /// What has a meaning in a query is escaped; the slash and the star have theirs for us.
+    /// Percent-encodes a topic for a query. The slash and the star stay, because they are topic
+    /// syntax.
     static func escaped(_ topic: [UInt8]) -> String {
         var text = ""
         let digits = Array("0123456789ABCDEF")
@@ -136,7 +137,7 @@ struct Watch {
     }
 }
 
-/// The body of an answer that goes on for ever, with or without chunks.
+/// Reads an endless response body, chunked or not.
 private struct BodyReader {
     var isChunked = false
     private var left = 0
@@ -160,7 +161,7 @@ private struct BodyReader {
                 continue
             }
             let digits = line.prefix { $0 != 0x0D && $0 != UInt8(ascii: ";") }
-            // The line end behind a chunk reads as an empty line.
+            // The line end after a chunk reads as an empty line.
             left = Int(String(decoding: digits, as: UTF8.self), radix: 16) ?? 0
             line = []
         }

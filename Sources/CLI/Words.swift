@@ -1,7 +1,7 @@
-/// A line as people write it, taken apart into the words of a command.
+/// Splits a typed line into the words of a command.
 ///
 /// The rules are redis-cli's: words stand between blanks; `"…"` may hold blanks and the escapes
-/// `\n \r \t \b \a \\ \" \xFF`; `'…'` holds everything as it is but `\'`. A closing quote has to be
+/// `\n \r \t \b \a \\ \" \xFF`; `'…'` is literal except for `\'`. A closing quote has to be
 /// followed by a blank or the end.
 enum Words {
     enum Split: Equatable {
@@ -41,7 +41,7 @@ enum Words {
         }
     }
 
-    /// Appends the character at `at`, which may be an escape; how many bytes it took.
+    /// Appends the character at `at`, which may be an escape. Returns the number of bytes consumed.
     private static func take(
         _ line: [UInt8], _ at: Int, in quote: UInt8, _ word: inout [UInt8]
     ) -> Int {
@@ -102,8 +102,7 @@ enum Words {
         return text + [UInt8(ascii: "\"")]
     }
 
-    /// The lines of a text that are commands of their own: a line break within quotes is part of
-    /// a word.
+    /// Splits a text into one command per line. A line break within quotes is part of a word.
     static func commands(in text: [UInt8]) -> [[UInt8]] {
         var commands: [[UInt8]] = []
         var pending: [UInt8] = []

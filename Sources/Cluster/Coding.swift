@@ -18,7 +18,7 @@ public struct Packer: Sendable {
         put(value.position)
     }
 
-    /// With their count before them.
+    /// Appends the bytes with a length prefix.
     public mutating func put(_ value: [UInt8]) {
         put(UInt32(value.count))
         bytes.append(contentsOf: value)
@@ -82,7 +82,8 @@ public struct Unpacker: Sendable {
         return cursor
     }
 
-    /// A count of things that take at least `bytesMin` each: no more than there can be.
+    /// Reads a count of items of at least `bytesMin` bytes each. Fails if the remaining bytes
+    /// cannot hold that many.
     public mutating func takeCount(bytesMin: Int) -> Int {
         let count = Int(take(UInt32.self))
         if count > left / bytesMin { isWhole = false }

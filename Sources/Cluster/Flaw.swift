@@ -1,5 +1,5 @@
-/// Rules that the simulator can have left out, one at a time, to prove that it notices. A node never
-/// sets one.
+/// Deliberate bugs that the simulator enables one at a time, to prove that it detects them. A real
+/// node never sets one.
 public enum Flaw: String, CaseIterable, Sendable {
     /// The outbox pointer moves when a batch is sent, not when it is stored.
     case pointerMovesEarly = "pointer-moves-early"
@@ -7,26 +7,26 @@ public enum Flaw: String, CaseIterable, Sendable {
     case gapIgnored = "gap-ignored"
     /// What a member lost in a crash is not sent back to it.
     case lostTailIgnored = "lost-tail-ignored"
-    /// Tombstones go as soon as this node has everything, whatever the others have.
+    /// Tombstones are dropped as soon as this node has everything, whatever the others have.
     case tombstonesDropEarly = "tombstones-drop-early"
     /// After a crash a stamp may be given a second time.
     case stampsReused = "stamps-reused"
     /// A copy is merged although deletes that it lacks were forgotten since.
     case oldCopyMerged = "old-copy-merged"
-    /// What comes last replaces what is there, whatever the stamps say.
+    /// The last entry to arrive wins, whatever its stamp.
     case mergedByArrival = "merged-by-arrival"
     /// A strong write is acknowledged when it is proposed, not when a majority has it.
     case answeredEarly = "answered-early"
     /// A strong read is answered from this node's own state.
     case readsOwnState = "reads-own-state"
-    /// No answer from the engine is taken for a refusal.
+    /// A missing reply from the engine is treated as a refusal.
     case unknownTakenForRefused = "unknown-taken-for-refused"
-    /// A proposal that was stored although the answer got lost is not known again.
+    /// A node does not recognise its own stored proposal after the reply was lost.
     case ownMessageNotKnown = "own-message-not-known"
     /// A subject is trimmed up to what all have applied, synced or not.
     case trimmedUnsynced = "trimmed-unsynced"
 
-    /// Whether it is about strong tables.
+    /// Whether the flaw concerns strong tables.
     public var isStrong: Bool {
         switch self {
         case .answeredEarly, .readsOwnState, .unknownTakenForRefused, .ownMessageNotKnown,

@@ -39,7 +39,7 @@ public struct Home: Sendable {
 
     /// Longer than an election of the engine, during which a gap in a chain cannot be filled.
     public static let patienceMs: Int64 = 15_000
-    /// How long a majority's changes may take that come from the chain of a dead member.
+    /// How long to wait for a majority's changes if they must come from a dead member's chain.
     static let majorityWaitMs: Int64 = 3000
     static let repeatMs: Int64 = 100
 
@@ -71,7 +71,7 @@ public struct Home: Sendable {
         wantedSinceMs = wantedSinceMs ?? now
     }
 
-    /// This node stood still for so long that the others may have gone on without it.
+    /// Call after this node has stalled for so long that the others may have continued without it.
     public mutating func doubt(at now: Int64) {
         if phase == .asking { phase = .away }
         isDoubtful = true

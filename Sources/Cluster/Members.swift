@@ -1,4 +1,4 @@
-/// Who belongs to the cluster, who was heard from lately, and which node is home to a group.
+/// Tracks the cluster's members, which of them are alive, and each group's home node.
 ///
 /// The home node of a group decides for its strong tables, so that nobody refuses their appends. Eventual
 /// tables have `Home` instead. Nodes may differ for a moment about who is alive, and
@@ -20,7 +20,7 @@ public struct Members: Sendable {
 
     public mutating func remove(_ origin: Origin) { heardMs[origin] = nil }
 
-    /// A message of a member came. One that was removed stays so.
+    /// Records a message from a member. A removed member stays removed.
     public mutating func heard(_ origin: Origin, at now: Int64) {
         if let last = heardMs[origin] { heardMs[origin] = max(last, now) }
     }
@@ -39,7 +39,7 @@ public struct Members: Sendable {
         return best
     }
 
-    /// Different for every pair: each step can be undone, so no two pairs meet.
+    /// Unique for each pair of group and origin, because every mixing step is invertible.
     private static func score(_ group: UInt8, _ origin: Origin) -> UInt64 {
         var mixed = UInt64(group) << 8 | UInt64(origin)
         mixed = (mixed ^ mixed >> 30) &* 0xBF58_476D_1CE4_E5B9

@@ -1,4 +1,5 @@
-/// Who belongs to a cluster: one document, which is changed only by whoever has read its last state.
+/// The cluster's member list: one document, which a node can change only after reading its latest
+/// state.
 public struct Membership: Equatable, Sendable {
     public struct Member: Equatable, Sendable {
         public var origin: Origin
@@ -44,8 +45,8 @@ public struct Membership: Equatable, Sendable {
 
     public var origins: [Origin] { members.map(\.origin) }
 
-    /// Adds a member under a number that is free; nil: there are 255. Whoever had the address before is
-    /// gone: a node with a new disk is a new one.
+    /// Adds a member under a free number; nil if all 255 are taken. Removes any previous member at
+    /// that address, since a node with a new disk is a new member.
     public mutating func add(_ member: Member, at now: Int64) -> Member? {
         former.removeAll { now - $0.sinceMs > Membership.formerMs }
         for gone in members where gone.address == member.address { remove(gone.origin, at: now) }

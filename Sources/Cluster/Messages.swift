@@ -19,8 +19,8 @@ public struct Mark: Comparable, Hashable, Sendable {
     }
 }
 
-/// A record as one node tells it to another. The value is what the journal holds; nobody here reads
-/// it.
+/// A record as sent between nodes. The value is in the journal's encoding and is opaque to this
+/// module.
 public struct Entry: Equatable, Sendable {
     /// Table and key.
     public var key: [UInt8]
@@ -28,7 +28,7 @@ public struct Entry: Equatable, Sendable {
     public var stamp: Stamp
     public var isTombstone: Bool
 
-    /// What it takes in a message, more or less.
+    /// The approximate size in a message, in bytes.
     var size: Int { key.count + value.count }
 
     public init(key: [UInt8], value: [UInt8], stamp: Stamp, isTombstone: Bool = false) {
@@ -41,9 +41,10 @@ public struct Entry: Equatable, Sendable {
 
 /// How an epoch of a node continues the one before.
 public struct Start: Equatable, Sendable {
-    /// The epoch repeats every change after this mark. Who has less has a gap.
+    /// The epoch repeats every change after this mark. A member that has not reached it has a gap.
     public var after: Mark
-    /// The last change that the node found on its disk. Who has more has something the node lost.
+    /// The last change that the node found on its disk. A member that is past this mark has changes
+    /// that the node lost.
     public var recovered: Mark
 
     public init(after: Mark, recovered: Mark) {
@@ -53,7 +54,7 @@ public struct Start: Equatable, Sendable {
 }
 
 /// A piece of a node's chain of changes. The same pieces travel as live messages, which may be
-/// lost, and stand in the stream `E`. One without entries is a heartbeat.
+/// lost, and are stored in the stream `E`. One without entries is a heartbeat.
 public struct Batch: Equatable, Sendable {
     public var origin: Origin
     public var epoch: UInt32
@@ -61,25 +62,26 @@ public struct Batch: Equatable, Sendable {
     /// The position before the first entry.
     public var previous: UInt64
     public var entries: [Entry]
-    /// Every write of this node up to this stamp is on its disk and stands before the end of this
+    /// Every write of this node up to this stamp is on its disk and comes before the end of this
     /// batch.
     public var claim: Stamp
     /// Every write of every member up to this stamp is on this node's disk.
     public var complete: Stamp
     /// The epochs of the other members that this node follows.
     public var following: [Origin: UInt32]
-    /// What stands in `E` already, and at which sequence: where a reader with a gap begins.
+    /// How far `E` has the chain, and at which sequence. A reader with a gap begins there.
     public var stored: Mark
     public var storedSequence: UInt64
-    /// The origin is gone for good. A member wrote this in its place, so that everybody reads the
-    /// same end.
+    /// The origin is gone for good. Another member wrote this batch on its behalf, so that all
+    /// members see the same end of its chain.
     public var isEnd = false
 
     public var last: UInt64 { previous + UInt64(entries.count) }
 }
 
-/// What a copy of all records stands for. It is made for a node that missed more than the log still
-/// holds, and before the first record is read; the records follow a slice at a time, as they are then.
+/// Describes the changes that a full copy covers. A node gets a copy if it missed more than the log
+/// still holds. This header is made before the first record is read. The records follow in slices,
+/// each in its state when read.
 public struct CopyHead: Equatable, Sendable {
     public var complete: Stamp
     /// Tombstones up to here are gone.
@@ -97,8 +99,8 @@ public struct CopyHead: Equatable, Sendable {
 /// How far a node has followed another.
 public struct Cursor: Equatable, Sendable {
     public var mark = Mark(0, 0)
-    /// Something up to here may be on the disk: it is journaled before the entries, and the mark
-    /// after them.
+    /// Entries up to here may be on disk. `begun` is journaled before the entries, and `mark` after
+    /// them.
     public var begun = Mark(0, 0)
     /// The sequence in `E` after which reading begins.
     public var sequence: UInt64 = 0
@@ -110,29 +112,29 @@ public struct Cursor: Equatable, Sendable {
     public init() {}
 }
 
-/// What the engine says to an append. Sequences count the messages of all subjects of a stream, so those of one
-/// subject grow and have holes.
+/// The engine's reply to an append. Sequences count the messages of all subjects of a stream, so
+/// those of one subject grow and have holes.
 public enum Appended: Equatable, Sendable {
     /// A majority has synced it, at this sequence.
     case stored(UInt64)
     /// Another message came first; this is the last sequence of the subject.
     case refused(last: UInt64)
-    /// Nobody knows, and it may still arrive.
+    /// The outcome is unknown. The message may still be stored.
     case unknown
 }
 
-/// The records of a node, and its journal. Calls are journaled in their order, so after a crash a
-/// beginning of them is there.
+/// The records of a node, and its journal. Calls are journaled in their order, so a prefix of them
+/// survives a crash.
 public protocol Records {
-    /// Takes an entry unless what is there is as new or newer.
+    /// Stores an entry unless the existing record is as new or newer.
     mutating func merge(_ entry: Entry)
-    /// Takes an entry likewise, and remembers it as a change of this node's own chain until `E` has
-    /// it. Both are one record of the journal, or a crash could keep the one without the other.
+    /// Merges an entry, and remembers it as a change of this node's own chain until `E` has it.
+    /// Both are one record of the journal, or a crash could keep the one without the other.
     mutating func commit(_ entry: Entry)
     mutating func keep(_ cursor: Cursor, of origin: Origin)
     /// The cursor of a member that is gone for good is no longer needed.
     mutating func dropCursor(of origin: Origin)
-    /// The first copy is here as a whole, and with it every write up to this stamp.
+    /// Records that the first copy is complete, and with it every write up to this stamp.
     mutating func keepJoined(complete: Stamp)
     /// `E` has this node's chain up to here.
     mutating func keepStored(_ mark: Mark, sequence: UInt64)
@@ -142,17 +144,17 @@ public protocol Records {
     mutating func dropTombstones(upTo stamp: Stamp)
 }
 
-/// What the host carries out, in this order.
+/// Actions for the host to carry out, in order.
 public enum Output: Sendable {
-    /// To all members, without a promise.
+    /// Sends the batch to all members, with no delivery guarantee.
     case publish(Batch)
-    /// To the subject of its origin in `E`.
+    /// Appends the batch to its origin's subject in `E`.
     case append(Batch, expecting: UInt64)
     /// Asks `E` for the chain of an origin.
     case read(Origin, after: UInt64)
     /// Asks a member for all that it has: see `Replica.begin`.
     case askCopy(of: Origin)
-    /// Writes all records and tombstones that are newer into this node's chain, in any order and as they
-    /// are then, and says `relayed` at the end.
+    /// The host writes all newer records and tombstones into this node's chain, in any order and in
+    /// their current state. Then it calls `relayed`.
     case relay(after: Stamp)
 }

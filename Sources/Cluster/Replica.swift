@@ -2,32 +2,33 @@ public import Keyspace
 
 /// Keeps the eventual tables of one node equal to those of all others.
 ///
-/// A node commits a write on its own disk, answers, and tells the others: at once in a live message,
-/// which may be lost, and a little later in the stream `E`, which is read where a message is missing.
-/// Both carry pieces of one chain of changes, numbered by their origin, so a gap shows. Records are
-/// merged by stamp: any order will do, and any number of times.
+/// A node commits a write on its own disk, answers, and sends it to the others: at once in a live
+/// message, which may be lost, and a little later in the stream `E`, which is read where a message
+/// is missing. Both carry pieces of one chain of changes, numbered by their origin, so a gap shows.
+/// Records are merged by stamp: any order will do, and any number of times.
 ///
-/// Two stamps say what everybody has. A member's *claim* covers its own writes; once they are on a
-/// disk here up to all claims, this node is *complete* up to the lowest. What every member is complete
-/// up to is the *horizon*. Tombstones up to the horizon may go: nobody has an older record left.
+/// Stamps track how far replication has come. A member's *claim* covers its own writes. Once this
+/// node has each member's writes on disk up to that member's claim, it is *complete* up to the
+/// lowest claim. The *horizon* is the stamp up to which every member is complete. Tombstones up to
+/// the horizon can be dropped, because no member has an older record left.
 public struct Replica: Sendable {
     /// What a node finds on its disk when it starts.
     public struct Recovered: Sendable {
         /// Own changes that `E` may not have, oldest first.
         public var unstored: [Entry] = []
-        /// The last own change that is there.
+        /// This node's last own change on disk.
         public var last = Mark(0, 0)
         public var stored = Mark(0, 0)
         public var storedSequence: UInt64 = 0
         public var cursors: [Origin: Cursor] = [:]
-        /// The last that the host journaled when it began a sync.
+        /// The last sync point that the host journaled.
         public var point = SyncPoint()
-        /// What the first copy was complete up to.
+        /// The stamp up to which the first copy was complete.
         public var copied = Stamp(rawValue: 0)
         public var horizon = Stamp(rawValue: 0)
         /// The disk is new, so everything begins with a copy.
         public var isNew = false
-        /// A relay was begun, or a copy, and never came to its end.
+        /// A relay or a copy was begun but never finished.
         public var owesRelay = false
         /// The host reads own changes that `E` may lack from the disk and writes them again: `unstored`
         /// has none of them.
@@ -39,19 +40,19 @@ public struct Replica: Sendable {
     struct Member {
         var cursor = Cursor()
         var complete = Stamp(rawValue: 0)
-        /// The epoch of this node that it follows.
+        /// The epoch of this node that the member follows.
         var follows: UInt32 = 0
-        /// It is waited for an answer of `E` until this time.
+        /// The deadline for a reply from `E`.
         var readingUntilMs: Int64 = 0
         var hasGap = false
         /// Missing changes are no longer in `E`.
         var needsCopy = false
-        /// It was removed: the last of its changes is read, then it is forgotten.
+        /// The member was removed. It is forgotten once its last changes are read.
         var isLeaving = false
     }
 
-    /// What a sync makes durable. The host journals it when the sync begins, so it is on the disk
-    /// with all that it speaks of.
+    /// The stamps that a sync makes durable. The host journals them when the sync begins, so they
+    /// reach the disk with all the writes that they cover.
     public struct SyncPoint: Equatable, Sendable {
         public var claim = Stamp(rawValue: 0)
         public var complete = Stamp(rawValue: 0)
@@ -89,7 +90,8 @@ public struct Replica: Sendable {
     static let replyWaitMs: Int64 = 1000
     /// About 4 MB for one request, which leaves the link room for other live messages.
     static let resentBatchesMax = 16
-    /// How far ahead stamps are reserved: a start is at most this far ahead of its clock.
+    /// How far ahead stamps are reserved: after a restart, a node's stamps are at most this far
+    /// ahead of its clock.
     static let reservedAheadMs: Int64 = 5000
 
     public let origin: Origin
@@ -98,17 +100,17 @@ public struct Replica: Sendable {
     let start: Start
     private(set) var members: [Origin: Member] = [:]
     private var clock: HybridClock
-    /// What the copies were complete up to that this node has taken. Without it a new member that
-    /// has everything could not give a copy to one that needs it to go on.
+    /// The stamp up to which the copies that this node received were complete. Without it, an
+    /// up-to-date new member could not give a copy to a member that needs one to continue.
     private var copied = Stamp(rawValue: 0)
-    /// What is durable.
+    /// The last durable sync point.
     private var safe: SyncPoint
-    /// All that `safe.claim` speaks of stands up to this position.
+    /// All writes that `safe.claim` covers are at or before this position.
     private var claimAt: UInt64 = 0
 
     /// Own changes that `E` does not have, from position `outboxStart + 1` on.
     public private(set) var outbox: [Entry]
-    /// What they take.
+    /// The size of the outbox in bytes.
     public private(set) var outboxBytes = 0
     private var outboxStart: UInt64 = 0
     private var published: UInt64 = 0
@@ -118,12 +120,12 @@ public struct Replica: Sendable {
     private var storedSequence: UInt64
     /// The last sequence that was read or written: what an append expects.
     private var lastSequence: UInt64
-    /// The batch on its way to `E`. It is repeated as it is until its fate is known.
+    /// The batch on its way to `E`. It is resent unchanged until the outcome is known.
     private var inFlight: Batch?
     private var lastStoredMs: Int64 = 0
-    /// What is sent again when no answer comes.
+    /// When to resend the append if no reply comes.
     private var appendDueMs: Int64 = 0
-    /// Nothing of an earlier epoch can reach `E` any more, and all that did was read.
+    /// No batch of an earlier epoch can reach `E` any more, and all that reached it have been read.
     public private(set) var isFenced = false
 
     /// Records that others may lack go into this node's chain again, as the host reads them.
@@ -131,7 +133,7 @@ public struct Replica: Sendable {
         case none, wanted, running
         /// Running, and wanted once more after it.
         case again
-        /// The last of them has this position, and `E` does not have it yet.
+        /// The last relayed record has this position, and `E` does not have it yet.
         case sent(UInt64)
     }
     private var relay = Relay.none
@@ -142,13 +144,13 @@ public struct Replica: Sendable {
     /// Own changes from before this start are still being read from the disk.
     public private(set) var isRepeating: Bool
 
-    /// The copy that is being taken, and whether it tells of an epoch that is new here.
+    /// The copy being received, and whether it names an epoch that is new to this node.
     private var copying: (head: CopyHead, isNewEpoch: Bool)?
 
     /// Batches end after the entry that reaches this size.
     public var batchBytesMax = 256 << 10
 
-    /// Nothing is taken, and no write accepted, before the first copy is here.
+    /// A new node accepts no changes and no writes until it has its first copy.
     public private(set) var isNew: Bool
     public private(set) var horizon = Stamp(rawValue: 0)
 
@@ -171,7 +173,7 @@ public struct Replica: Sendable {
         return cursor.claim >= stamp || mark.map { cursor.mark >= $0 } ?? false
     }
 
-    /// Whether all that the others have said is here, as far as this node knows.
+    /// Whether this node has all changes of the other members, as far as it knows.
     public var isCaughtUp: Bool {
         !isNew && members.values.allSatisfy { !$0.hasGap && !$0.needsCopy }
     }
@@ -207,7 +209,8 @@ public struct Replica: Sendable {
             self.members[member] = Member()
         }
         for (member, cursor) in recovered.cursors {
-            // Who is no member any more was removed while this node was away, or just before.
+            // An origin that is no longer a member was removed while this node was down, or just
+            // before.
             self.members[member, default: Member(isLeaving: true)].cursor = cursor
         }
     }
@@ -235,7 +238,7 @@ public struct Replica: Sendable {
 
     // MARK: Relays
 
-    /// Sends again what others may lack: all that not everybody is known to have.
+    /// Schedules a relay, which resends every record that some member may lack.
     private mutating func oweRelay(_ records: inout some Records) {
         records.keepRelay(true)
         relay = relay == .running || relay == .again ? .again : .wanted
@@ -279,7 +282,7 @@ public struct Replica: Sendable {
         return point
     }
 
-    /// A step of the clock, for a host that has no other: every later write has a greater stamp.
+    /// Advances the clock, for a host without its own clock. Every later write has a greater stamp.
     public mutating func step(at now: Int64) -> Stamp { stamp(at: now) ?? clock.last }
 
     public mutating func synced(_ point: SyncPoint) {
@@ -287,8 +290,9 @@ public struct Replica: Sendable {
         claimAt = last
     }
 
-    /// Whether everything that this node lost in its last crash came back, as far as others had it.
-    /// A member reports that it follows this epoch after it sent what it had of the one before.
+    /// Whether this node has got back all changes that it lost in its last crash and that others
+    /// had. A member reports following this epoch only after sending what it had from the previous
+    /// one.
     public var isSettled: Bool {
         isFenced && !isRepeating
             && members.values.allSatisfy { $0.isLeaving || $0.follows == epoch }
@@ -296,7 +300,7 @@ public struct Replica: Sendable {
 
     // MARK: Time
 
-    /// Once a turn: sends what is new, and repeats what was not answered.
+    /// Once a turn: sends new changes and repeats unanswered requests.
     public mutating func tick(at now: Int64, _ records: inout some Records) -> [Output] {
         var outputs: [Output] = []
         if relay == .wanted, !isNew {
@@ -310,7 +314,7 @@ public struct Replica: Sendable {
         }
         if published < last || now - lastPublishedMs >= Replica.heartbeatMs {
             repeat {
-                // What `E` has already is not repeated live.
+                // Changes already in `E` are not published live.
                 let batch = batch(after: max(published, outboxStart))
                 published = batch.last
                 outputs.append(.publish(batch))
@@ -328,9 +332,10 @@ public struct Replica: Sendable {
         members.compactMapValues { $0.hasGap ? $0.cursor.mark : nil }
     }
 
-    /// Publishes changes again that a member has missed and `E` does not have, as without a majority.
+    /// Republishes changes that a member missed and that `E` lacks, for example while there is no
+    /// majority.
     public func resend(after mark: Mark) -> [Output] {
-        // What comes before the outbox has to be read from `E` first.
+        // Changes older than the outbox have to be read from `E` first.
         var position = mark.epoch == epoch ? mark.position : 0
         guard position >= outboxStart else { return [] }
         var outputs: [Output] = []
@@ -364,7 +369,8 @@ public struct Replica: Sendable {
         at now: Int64, _ outputs: inout [Output], _ records: inout some Records
     ) {
         if inFlight == nil {
-            // The first batch of an epoch is stored even if it is empty: it keeps late ones out.
+            // The first batch of an epoch is stored even if it is empty: it fences off late batches
+            // of earlier epochs.
             guard !isFenced || (!outbox.isEmpty && now - lastStoredMs >= Replica.storeEveryMs)
             else { return }
             inFlight = batch(after: outboxStart)
@@ -383,14 +389,15 @@ public struct Replica: Sendable {
     private mutating func fetch(_ member: Origin, at now: Int64, _ outputs: inout [Output]) {
         guard let state = members[member], now >= state.readingUntilMs else { return }
         if isNew || state.needsCopy, !state.isLeaving {
-            // The origin has all of its own; when it is silent another may have enough.
+            // The origin has all of its own changes. If it is silent, another member may have
+            // enough of them.
             let others = members.keys.sorted()
             let turn = Int(now / Replica.replyWaitMs) % (others.count + 1)
             outputs.append(.askCopy(of: turn < others.count ? others[turn] : member))
         } else if state.hasGap || state.isLeaving {
             outputs.append(.read(member, after: state.cursor.sequence))
             if state.isLeaving {
-                // The answer is not needed: the next read finds what stands there.
+                // The reply is not needed: the next read shows what was stored.
                 outputs.append(.append(end(of: member), expecting: state.cursor.sequence))
             }
         } else {
@@ -419,7 +426,7 @@ public struct Replica: Sendable {
 
     // MARK: The stream `E`
 
-    /// The engine's word on the batch in flight.
+    /// Handles the engine's reply to the batch in flight.
     public mutating func appended(
         _ result: Appended, at now: Int64, _ records: inout some Records
     ) -> [Output] {
@@ -431,7 +438,7 @@ public struct Replica: Sendable {
             wasStored(batch, sequence, &records)
             return []
         case .refused(let last):
-            // Something stands there: this very batch, or one from before the last crash.
+            // The subject has a newer message: this same batch, or one from before the last crash.
             guard last > lastSequence else { return [] }
             return [.read(origin, after: lastSequence)]
         case .unknown:
@@ -461,8 +468,7 @@ public struct Replica: Sendable {
         outboxStart = position
     }
 
-    /// Messages of an origin that stand in `E`, in order, from a read. A server that is behind may
-    /// have answered.
+    /// Handles an origin's messages read from `E`, in order. They may come from a lagging server.
     public mutating func read(
         _ messages: [(sequence: UInt64, batch: Batch)], of origin: Origin, at now: Int64,
         _ records: inout some Records
@@ -473,7 +479,8 @@ public struct Replica: Sendable {
         var isEnd = false
         for (sequence, batch) in messages where sequence > members[origin]!.cursor.sequence {
             if member.isLeaving {
-                // Nobody will fill its gaps, and it may not have recovered what stands here.
+                // The gaps of a removed member will never be filled, and it may not have recovered
+                // these entries.
                 for entry in batch.entries where entry.stamp > horizon {
                     clock.restore(entry.stamp)
                     records.merge(entry)
@@ -506,7 +513,8 @@ public struct Replica: Sendable {
             // another sequence and can no longer be stored; while it could, it must not change.
             lastSequence = sequence
             inFlight = nil
-            // What everybody had may have been deleted since, and the delete forgotten.
+            // Skip entries up to the horizon: they may have been deleted since, and their
+            // tombstones dropped.
             for entry in batch.entries where entry.stamp > horizon {
                 clock.restore(entry.stamp)
                 write(entry, &records)
@@ -516,7 +524,7 @@ public struct Replica: Sendable {
 
     // MARK: Changes of others
 
-    /// A live message.
+    /// Handles a live message.
     public mutating func hear(_ batch: Batch, _ records: inout some Records) {
         guard !isNew, let member = members[batch.origin], !member.isLeaving else { return }
         if take(batch, &records) {
@@ -541,7 +549,7 @@ public struct Replica: Sendable {
         // The member lost something that this node has, and perhaps nobody else. It goes into our
         // own chain before anyone reads there that we follow the new epoch.
         if batch.epoch > reached.epoch, reached.epoch > 0, flaw != .lostTailIgnored {
-            // What was recovered in an epoch that we never saw is not known.
+            // We cannot know what the member recovered in an epoch that we never saw.
             let isSure = batch.epoch == reached.epoch + 1
             if !isSure || reached > batch.start.recovered { oweRelay(&records) }
         }
@@ -584,7 +592,8 @@ public struct Replica: Sendable {
 
     // MARK: Copies
 
-    /// What a copy stands for whose records are read from now on; nil: there is nothing to give yet.
+    /// The header for a copy whose records are read from now on; nil if this node has nothing to
+    /// give yet.
     public func copyHead() -> CopyHead? {
         if isNew { return nil }
         var cursors = members.filter { !$0.value.isLeaving }.mapValues(\.cursor)
@@ -595,12 +604,13 @@ public struct Replica: Sendable {
         return CopyHead(complete: safe.complete, horizon: horizon, cursors: cursors)
     }
 
-    /// A member begins to send a copy. False: it would do harm here.
+    /// Starts receiving a member's copy. Returns false if merging it would be unsafe.
     public mutating func begin(_ copy: CopyHead, _ records: inout some Records) -> Bool {
-        // Deletes that everybody had are forgotten here. A copy from before them would bring the
-        // records back.
+        // Tombstones up to the horizon are gone here. An older copy would bring the deleted records
+        // back.
         guard copy.complete >= horizon || flaw == .oldCopyMerged else { return false }
-        // What a member has lost since would come without a sign that others lack it.
+        // A copy from a member's earlier epoch may hold changes that the member has since lost,
+        // with no sign that other nodes lack them.
         for (origin, cursor) in copy.cursors where cursor.mark.epoch < epoch(of: origin) {
             return false
         }
@@ -617,7 +627,7 @@ public struct Replica: Sendable {
         return true
     }
 
-    /// Some records of the copy, in any order.
+    /// Merges some records of the copy, in any order.
     public mutating func take(copied entries: [Entry], _ records: inout some Records) {
         // The horizon may have moved since the copy began. Everything up to it is here already, or was
         // deleted and its tombstone dropped.
@@ -627,7 +637,7 @@ public struct Replica: Sendable {
         }
     }
 
-    /// The copy is here as a whole.
+    /// Call once the whole copy has arrived.
     public mutating func finishCopy(_ records: inout some Records) {
         guard let (copy, isNewEpoch) = copying else { return }
         copying = nil
@@ -659,7 +669,7 @@ public struct Replica: Sendable {
     /// Whether this node still reads what the origin has written.
     public func reads(_ origin: Origin) -> Bool { members[origin] != nil }
 
-    /// Asks `E` for the chain of a silent member: no live message of it can show a gap.
+    /// Asks `E` for the chain of a silent member: without live messages, a gap would go unnoticed.
     public func readOn(_ origin: Origin) -> [Output] {
         guard !isNew, let member = members[origin] else { return [] }
         return [.read(origin, after: member.cursor.sequence)]

@@ -1,5 +1,5 @@
-/// What a node wants to become of a group of a strong table: the resulting records of a few
-/// operations. It counts if it is stored as the next message of the group's subject in `S`.
+/// A proposed change to a group of a strong table: the records that result from a few operations.
+/// It commits if it is stored as the next message of the group's subject in `S`.
 public struct Proposal: Equatable, Sendable {
     /// Which node proposed it, in which epoch, and its number there.
     public var id: ID
@@ -49,7 +49,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         case unknown
     }
 
-    /// What becomes of some operations, one after another, on the records as they are.
+    /// The result of running some operations in order on the current records.
     public struct Decision: Sendable {
         public var entries: [Entry]
         public var answers: [Answer]
@@ -91,7 +91,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     private var waiting: [Waiting] = []
     private var inFlight: InFlight?
     private var appendDueMs: Int64 = 0
-    /// The highest sequence that somebody has named.
+    /// The highest sequence known to exist.
     private var known: UInt64 = 0
     private var readDueMs: Int64 = 0
     private var needsCopy = false
@@ -106,7 +106,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         waiting.append(Waiting(ticket: ticket, operation: operation))
     }
 
-    /// Once a turn: proposes what waits, and repeats what was not answered.
+    /// Once a turn: proposes waiting operations and repeats unanswered requests.
     public mutating func tick(
         at now: Int64, _ records: some GroupRecords, decide: ([Operation]) -> Decision
     ) -> [Output] {
@@ -116,7 +116,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
                 readDueMs = now + Self.replyWaitMs
                 outputs.append(needsCopy ? .askCopy : .read(after: records.sequence))
             }
-            // Whatever is decided before that is read would be refused.
+            // A proposal made before the missing messages are read would be refused.
             if inFlight == nil { return outputs }
         }
         if inFlight == nil, !waiting.isEmpty {
@@ -147,7 +147,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         return outputs
     }
 
-    /// What the engine said to an append.
+    /// Handles the engine's reply to an append.
     public mutating func appended(
         _ result: Appended, _ records: inout some GroupRecords
     ) -> [Output] {
@@ -181,7 +181,8 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         needsCopy = false
         guard let inFlight else { return [] }
         guard inFlight.proposal.id == proposal.id, flaw != .ownMessageNotKnown else {
-            // Ours expected the place that this one took: it can no longer be stored.
+            // This message took the place that our proposal expected, so ours can no longer be
+            // stored.
             decideAgain()
             return []
         }
@@ -234,9 +235,9 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
 
 /// How far a group's subject may be cut off at its front.
 public enum Trim {
-    /// The last message that may go: every member has synced it, and one later message stays to hold
-    /// the sequence. What was only applied does not count: a power cut takes that from all members at
-    /// once, and then the subject alone has it.
+    /// The last message that may be trimmed: every member has synced it, and one later message
+    /// stays to hold the sequence. Applied but unsynced messages must stay: a power cut can take
+    /// them from all members at once, leaving the only copy in the subject.
     public static func through(synced: [UInt64], last: UInt64) -> UInt64 {
         min(synced.min() ?? 0, last > 0 ? last - 1 : 0)
     }

@@ -1,6 +1,6 @@
 /// How the body of a reply is compressed (RFC 9110 8.4.1).
 public enum ContentCoding: UInt8, Sendable, BitwiseCopyable, CaseIterable {
-    /// Not at all.
+    /// No compression.
     case identity
     case gzip
     case zstd
@@ -13,8 +13,7 @@ public enum ContentCoding: UInt8, Sendable, BitwiseCopyable, CaseIterable {
         }
     }
 
-    /// The coding for a client that has sent this `Accept-Encoding`. What can't be understood is passed
-    /// over.
+    /// Chooses the coding for this `Accept-Encoding`. Unknown or malformed entries are ignored.
     ///
     /// zstd only if the client prefers it to gzip: a reply in pieces is several frames, and some
     /// clients that offer both read only the first (docs/decisions/0023).
@@ -79,7 +78,7 @@ private struct Weights {
         return true
     }
 
-    /// `;q=0.5` is 500, nothing is 1000. Nil for anything else.
+    /// Returns 500 for `;q=0.5`, 1000 for empty text, and nil for malformed text.
     private static func weight(_ text: UnsafeRawBufferPointer) -> Int? {
         // Blanks are allowed around the semicolon only, but harmless anywhere.
         let bytes = unsafe text.filter { $0 != 0x20 && $0 != 0x09 }

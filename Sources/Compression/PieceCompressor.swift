@@ -17,15 +17,15 @@ public final class CodedReply {
 /// Compresses replies in pieces. A piece refers to nothing before it, so one compressor serves any
 /// number of replies in turn.
 ///
-/// For gzip, a piece is some blocks of deflate that end at a byte; the last piece ends the stream.
-/// For zstd it is a frame, and a reply is several frames (RFC 8878 3).
+/// For gzip, a piece is a run of deflate blocks that ends on a byte boundary, and the last piece
+/// ends the stream. For zstd, each piece is one frame (RFC 8878 3).
 @safe public struct PieceCompressor: ~Copyable {
     /// Long enough to compress well, and short enough for a turn: half a millisecond.
     public static let pieceBytesMax = 64 * 1024
-    /// Bytes that can't be compressed grow by a few each block, and by the head and end of gzip.
+    /// Incompressible data grows by a few bytes per block, plus gzip's header and trailer.
     private static let codedBytesMax = pieceBytesMax + 2048
 
-    /// Fast rather than small: the second half of the way to level 6 costs three times as much.
+    /// Favours speed over size: the remaining gain up to level 6 costs three times as much.
     private static let gzipLevel: Int32 = 1
     private static let zstdLevel: Int32 = 3
 
@@ -111,7 +111,7 @@ public final class CodedReply {
     private static func makeDeflater() -> UnsafeMutablePointer<z_stream> {
         let stream = UnsafeMutablePointer<z_stream>.allocate(capacity: 1)
         unsafe stream.initialize(to: z_stream())
-        // A negative number of window bits: deflate without a head and an end.
+        // Negative window bits select raw deflate, without header and trailer.
         let memoryLevel: Int32 = 8
         let made = unsafe deflateInit2_(
             stream, gzipLevel, Z_DEFLATED, -15, memoryLevel, Z_DEFAULT_STRATEGY, ZLIB_VERSION,

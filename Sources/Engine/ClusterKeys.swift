@@ -5,12 +5,12 @@ internal import TLS
 
 /// All keys and passwords that the nodes of a cluster share, made from CLUSTER_SECRET.
 ///
-/// Whoever reaches a port may see something that was made from one of them. scrypt makes guessing the secret slow;
-/// HKDF then makes a key for each use, so that one says nothing of another.
+/// Anyone who reaches a port may see data derived from one of the keys. scrypt makes guessing the
+/// secret slow. HKDF then derives a key for each use, so that no key reveals another.
 public struct ClusterKeys: Sendable {
-    /// Between engines.
+    /// The password for connections between engines.
     public let routePassword: String
-    /// Of this node's ``EngineLink``.
+    /// The password of this node's ``EngineLink``.
     public let accountPassword: String
     /// For the engine's own administration.
     public let systemPassword: String
@@ -20,7 +20,8 @@ public struct ClusterKeys: Sendable {
     private static let keyBytes = 32
     private static let nonceBytes = 12
     private static let tagBytes = 16
-    /// Everybody has to make the same certificate, so its times are fixed: 2020, and a hundred years.
+    /// Every node must generate the same certificate, so its validity is fixed: a hundred years
+    /// from 2020.
     private static let authorityStartS: Int64 = 1_577_836_800
     private static let certificateDays = 36_500
 
@@ -42,7 +43,7 @@ public struct ClusterKeys: Sendable {
         let salt = Array("needletail cluster 1".utf8)
         var key = [UInt8](repeating: 0, count: keyBytes)
         let isDone = unsafe secret.withUnsafeBytes { secret in
-            // 32 MiB, and what OpenSSL needs beside them.
+            // The memory limit covers scrypt's 32 MiB plus OpenSSL's overhead.
             unsafe EVP_PBE_scrypt(
                 secret.baseAddress?.assumingMemoryBound(to: CChar.self), secret.count, salt,
                 salt.count, 1 << 15, 8, 1, 64 << 20, &key, key.count)
@@ -51,7 +52,7 @@ public struct ClusterKeys: Sendable {
         return key
     }
 
-    /// HKDF-Expand (RFC 5869) for as much as one block gives.
+    /// HKDF-Expand (RFC 5869) with one block of output.
     private static func derive(from main: [UInt8], for use: String) -> [UInt8] {
         let text = Array(use.utf8) + [1]
         var key = [UInt8](repeating: 0, count: keyBytes)
@@ -66,9 +67,9 @@ public struct ClusterKeys: Sendable {
 
     // MARK: Messages
 
-    /// Encrypts a message to another node: AES-256-GCM with a random nonce in front. It opens only there where the
-    /// same purpose is named. Put into it what the message answers, such as a random number of the other side, or an
-    /// old one can be sent again.
+    /// Encrypts a message to another node: AES-256-GCM with a random nonce in front. It decrypts
+    /// only with the same purpose. To prevent replays, include a value from the request, such as
+    /// the peer's random number.
     public func seal(_ message: [UInt8], for purpose: String) -> [UInt8] {
         var sealed = [UInt8](repeating: 0, count: Self.nonceBytes)
         let isRandom = unsafe RAND_bytes(&sealed, Int32(Self.nonceBytes)) == 1
@@ -117,7 +118,7 @@ public struct ClusterKeys: Sendable {
 
     // MARK: Certificates
 
-    /// The authority that every node trusts, because whoever knows the secret can make it.
+    /// The certificate authority that every node trusts. Each node derives it from the secret.
     public var authorityPEM: [UInt8] { certificateAuthority.certificatePEM }
 
     /// A certificate for a node that others reach under these names or addresses, and its key.

@@ -1,8 +1,9 @@
 internal import Machine
 
 extension EngineLink.Address {
-    /// Engines that are there already, from `--engine`: `nats://host:port`, several with commas. `nats://user:password@…`
-    /// is for the environment only, because everybody on a machine can read the command lines of others.
+    /// Parses the addresses of external engines from `--engine`: `nats://host:port`, several with
+    /// commas. `nats://user:password@…` is for the environment only, because everybody on a machine
+    /// can read the command lines of others.
     public static func parse(
         _ text: String, isCommandLine: Bool
     ) throws(EngineFailure) -> [EngineLink.Address] {

@@ -1,12 +1,13 @@
 internal import CMachine
 internal import Glibc
 
-/// An executable of `nats-server`, and which.
+/// A `nats-server` executable and its version.
 public struct EngineBinary: Equatable, Sendable {
     public var path: String
     public var version: String
 
-    /// Older ones lose data: 2.9 led a copy with a quarter of it after a few kills.
+    /// Older versions lose data: after a few kills, 2.9 made a replica with a quarter of the data
+    /// the leader.
     static let oldest = [2, 15, 1]
     static let name = "nats-server"
 
@@ -23,7 +24,8 @@ public struct EngineBinary: Equatable, Sendable {
             return try EngineBinary(at: given, remedy)
         }
         let places = [ownFolder, directory, directory + "/nats/bin"] + searched
-        // The first that will do: an old one in PATH does not hide a good one behind it.
+        // Take the first usable binary, so that an old one in PATH does not hide a good one after
+        // it.
         var failure = EngineFailure(
             "a cluster needs \(name) \(text(oldest)) or later beside each node", hint: remedy)
         for place in places where isProgram("\(place)/\(name)") {
@@ -75,7 +77,7 @@ public struct EngineBinary: Equatable, Sendable {
         return unsafe String(cString: path).split(separator: ":").map(String.init)
     }
 
-    /// What a program says before it ends.
+    /// Runs a program and returns its output.
     private static func output(of path: String, _ arguments: [String]) -> String {
         var ends: [Int32] = [0, 0]
         guard unsafe pipe(&ends) == 0 else { return "" }
@@ -97,7 +99,7 @@ public struct EngineBinary: Equatable, Sendable {
         return String(decoding: said, as: UTF8.self)
     }
 
-    /// Answers the child's number, or -1 with `errno`.
+    /// Returns the child's process id, or -1 with `errno` set.
     static func spawn(
         _ path: String, _ arguments: [String], _ environment: [String], output: Int32
     ) -> Int32 {

@@ -1,19 +1,20 @@
-/// Decides what becomes of an engine that runs and is not healthy, as after a flipped bit on its disk: it is made anew
-/// and gets everything from the others, which have to be healthy for that.
+/// Decides what to do with a running but unhealthy engine, for example after a flipped bit on its
+/// disk. The engine is recreated and copies all data from the other engines, which must be healthy.
 ///
-/// It is stopped first, and the others are asked again: so two members never delete their copies at once.
+/// The engine is stopped first, and then the others' health is checked again. So two members never
+/// delete their copies at once.
 struct EngineCare {
     enum Verdict: Equatable {
         case leave
         case stop
         /// Delete its data, and start it under a new name.
         case renew
-        /// The others need it after all.
+        /// Restart the engine with its data, because the others need it after all.
         case resume
     }
 
     static let sickMs: UInt64 = 60_000
-    /// One that still copies streams from the others is not healthy either.
+    /// An engine that is still copying streams from the others also reports as unhealthy.
     static let busyMs: UInt64 = 1_800_000
     static let restMs: UInt64 = 10_000
 

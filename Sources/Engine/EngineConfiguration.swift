@@ -1,9 +1,9 @@
-/// The text that `nats-server` reads.
+/// Generates the configuration file of `nats-server`.
 enum EngineConfiguration {
     static let user = "needletail"
     static let systemUser = "system"
 
-    /// The largest message: `--max-value` and what stands around it.
+    /// The largest message: `--max-value` plus overhead.
     static let messageBytesMax = 16 << 20
 
     static func text(
@@ -67,7 +67,8 @@ enum EngineConfiguration {
         return quoted + "\""
     }
 
-    /// What stands in the node's certificate: the others check the name or address that they connect to.
+    /// The names in the node's certificate: the others check the name or address that they connect
+    /// to.
     static func names(of settings: EngineKeeper.Settings) -> [String] {
         var names: [String] = []
         for address in [settings.advertise, settings.listen] {

@@ -2,10 +2,11 @@ internal import Glibc
 internal import Machine
 internal import Wire
 
-/// Questions to the engine's own account about itself. Each waits for its answer: the engine is on loopback.
+/// Requests about the engine's state, sent to its system account. Each blocks until its reply
+/// arrives, since the engine is on loopback.
 final class EngineDialogue {
     private static let waitMs: UInt64 = 300
-    /// A change of the cluster's members is agreed on by all.
+    /// The timeout for a membership change, which the engines have to agree on.
     private static let changeWaitMs: UInt64 = 3_000
 
     private var socket: EngineSocket
@@ -60,7 +61,7 @@ final class EngineDialogue {
         }
     }
 
-    /// The bytes of the frame that is being looked at.
+    /// The length of the current frame.
     private var used = 0
 
     private func useUp() {

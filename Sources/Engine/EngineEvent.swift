@@ -1,8 +1,8 @@
 public import Cluster
 
-/// What the engine tells the thread that owns an ``EngineLink``.
+/// An event from the engine for the thread that owns an ``EngineLink``.
 public enum EngineEvent: Sendable {
-    /// Also after each reconnection. All subscriptions stand.
+    /// Also sent after each reconnection. All subscriptions are active.
     case connected
     case disconnected(why: String)
     /// A live message. It was sent once and is stored nowhere.
@@ -22,7 +22,7 @@ public enum EngineEvent: Sendable {
 /// A message as a stream has it.
 public struct Stored: Equatable, Sendable {
     public var sequence: UInt64
-    /// The sequence that its append expected: that of the subject's message before it, 0 for none.
+    /// The sequence of the subject's previous message, as the append expected it; 0 for none.
     public var previous: UInt64
     public var payload: [UInt8]
 }

@@ -4,8 +4,9 @@ internal import Machine
 
 /// Starts `nats-server` as a child of this process, watches it, and starts it again when it ends.
 ///
-/// The child lives as long as the thread that called `start` or `tend`, so all calls come from one thread that lives
-/// as long as the node. What the engine keeps is below the folder `engine` of the node's `--dir`.
+/// The child lives as long as the thread that called `start` or `tend`, so all calls come from one
+/// thread that lives as long as the node. The engine's files are in the folder `engine` of the
+/// node's `--dir`.
 public final class EngineKeeper {
     public struct Settings: Sendable {
         public var binary: EngineBinary
@@ -15,12 +16,13 @@ public final class EngineKeeper {
         public var nodeName: String
         public var clusterID: String
         public var keys: ClusterKeys
-        /// Where the other nodes' engines connect, `host:port`: what to listen on, and what they are told.
+        /// Where the other nodes' engines connect, `host:port`: the listen address and the
+        /// advertised address.
         public var listen: String
         public var advertise: String
         /// The other engines, `host:port` as they advertise it.
         public var routes: [String]
-        /// What the engine tries to get by with: a goal for Go's garbage collector, not a limit.
+        /// The engine's memory target: a goal for Go's garbage collector, not a limit.
         public var memoryBytes = 64 << 20
         /// At this size of its streams the engine refuses appends.
         public var storedBytesMax = 4 << 30
@@ -43,9 +45,9 @@ public final class EngineKeeper {
     public struct Health: Equatable, Sendable {
         /// The engine answers, knows a leader, and its streams are up to date.
         public var isHealthy = false
-        /// What it says if it is not.
+        /// The reason if the engine is unhealthy.
         public var why = ""
-        /// The `nodeName` beside the cluster's leader; empty while there is none.
+        /// The `nodeName` of the cluster's leader; empty while there is none.
         public var leader = ""
         public var memoryBytes = 0
         public var storedBytes = 0
@@ -65,7 +67,8 @@ public final class EngineKeeper {
     private var dialogue: EngineDialogue?
     private var care = EngineCare()
     private var careDueMs: UInt64 = 0
-    /// Names that this engine had before it was made anew. The others still count them.
+    /// Names that this engine had before it was recreated. The other engines still count them as
+    /// members.
     private var formerNames: [String] = []
 
     /// Where this node's ``EngineLink`` connects. It changes when the engine could not have its port and `tend` gave
@@ -74,7 +77,8 @@ public final class EngineKeeper {
 
     public init(_ settings: Settings) {
         self.settings = settings
-        // An engine that was made anew keeps its new name, with the former ones in the lines below it.
+        // An engine that was recreated keeps its new name, with the former ones in the lines below
+        // it.
         let lines = FileBytes.read(settings.directory + "/engine/names") ?? []
         var names = String(decoding: lines, as: UTF8.self).split(separator: "\n").map(String.init)
         if !names.isEmpty {
@@ -94,8 +98,8 @@ public final class EngineKeeper {
         makeFolders()
         endLeftover()
         do throws(SystemError) {
-            // The port is free again when the engine asks for it, unless somebody is very quick: then it ends, and
-            // `tend` tries another.
+            // The port is released before the engine binds it. If another process takes it first,
+            // the engine exits and `tend` tries another port.
             let free = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
             address.port = free.address.port
         } catch {
@@ -141,7 +145,8 @@ public final class EngineKeeper {
     /// One processor is enough for thousands of messages a second, and leaves the others to the shards.
     private var processors: Int { machine_allowed_cpus() >= 8 ? 2 : 1 }
 
-    /// Ends the engine as it wants to be ended, which hands its leaderships on. Waits for it.
+    /// Shuts the engine down gracefully, so that it hands over its leaderships, and waits for it to
+    /// exit.
     public func stop() {
         dialogue = nil
         guard child > 0 else { return }
@@ -172,18 +177,18 @@ public final class EngineKeeper {
             isEngine(id)
         else { return }
         end(id) { !isEngine(id) }
-        // A killed process holds its files until the kernel has taken it apart.
+        // A killed process holds its files until the kernel has finished cleaning it up.
         for _ in 0..<200 where isEngine(id) { usleep(10_000) }
     }
 
-    /// Whether a process is our own engine, and not another that has got its number since.
+    /// Whether a process is our own engine, and not another that has reused its process id since.
     private func isEngine(_ id: Int32) -> Bool {
         let line = FileBytes.read("/proc/\(id)/cmdline") ?? []
         let ours = Array((folder + "/engine.conf").utf8)
         return line.split(separator: 0).contains { Array($0) == ours }
     }
 
-    // MARK: Looking after it
+    // MARK: Supervision
 
     public var isRunning: Bool {
         guard child > 0 else { return false }
@@ -193,16 +198,18 @@ public final class EngineKeeper {
         return false
     }
 
-    /// No former name of it is left among the others.
+    /// Whether all former names of this engine have been removed from the cluster.
     var hasOneName: Bool { formerNames.isEmpty }
 
-    /// The engine's name among the others; another than in the settings after it was made anew.
+    /// The engine's name in the cluster. It differs from the configured name once the engine has
+    /// been recreated.
     public var nodeName: String { settings.nodeName }
 
-    /// Once a second or so: starts the engine again if it ended, and makes it anew if its data is damaged. The line
-    /// says what happened, for the log.
+    /// Call about once a second. Restarts the engine if it has exited, and recreates it if its data
+    /// is damaged. Returns a line for the log.
     ///
-    /// - Parameter areOthersHealthy: all other members say so of their engines, and there are two or more.
+    /// - Parameter areOthersHealthy: there are at least two other members, and all report healthy
+    ///   engines.
     public func tend(areOthersHealthy: Bool = false) -> String? {
         let nowMs = Clock.monotonicMs()
         if startedMs > 0 || care.isStopped, nowMs >= careDueMs {
@@ -211,7 +218,7 @@ public final class EngineKeeper {
         }
         guard startedMs > 0, !isRunning else { return nil }
         guard nowMs >= startedMs + restartMs else { return nil }
-        // One that had run for long is started again at once.
+        // An engine that ran for a long time resets the restart backoff.
         restartMs =
             nowMs - startedMs > 2 * Self.restartMsMax
             ? Self.restartMsMin : min(2 * restartMs, Self.restartMsMax)
@@ -255,7 +262,7 @@ public final class EngineKeeper {
         }
     }
 
-    /// What the engine wrote last about an error, without time and number.
+    /// The engine's last logged error, without its timestamp and process id.
     private var lastWords: String {
         let text = String(
             decoding: (FileBytes.read(folder + "/engine.log") ?? []).suffix(16_384), as: UTF8.self)
@@ -264,7 +271,7 @@ public final class EngineKeeper {
         return String(line.split(separator: "] ").last ?? "no word in \(folder)/engine.log")
     }
 
-    /// Other members' engines. A running engine connects to them at once.
+    /// Sets the addresses of the other members' engines. A running engine connects to them at once.
     public func change(routes: [String]) {
         guard routes != settings.routes else { return }
         settings.routes = routes
@@ -304,8 +311,9 @@ public final class EngineKeeper {
         return opened
     }
 
-    /// Removes an engine that is gone for good, so that it counts no more for majorities. It may have to be asked
-    /// for again: the engine refuses while it has no leader, and while it takes the other for alive.
+    /// Removes an engine that is gone for good, so that it no longer counts for majorities. The
+    /// call may need a retry: the engine refuses while it has no leader, or while it considers the
+    /// other engine alive.
     public func remove(nodeName: String) throws(EngineFailure) {
         do throws(EngineFailure) {
             try openDialogue().remove(nodeName)
@@ -315,9 +323,9 @@ public final class EngineKeeper {
         }
     }
 
-    /// After `stop`, when a node is alone again or its engine's data is damaged: deletes all that it has stored. An
-    /// engine that starts again in the same cluster needs a new name: the others still count on what the old one
-    /// has promised. `tend` removes that one.
+    /// Deletes all of the engine's data. Call after `stop`, when the node is alone again or the
+    /// data is damaged. To rejoin the same cluster, the engine needs a new name, because the others
+    /// still rely on promises made under the old one. `tend` removes the old name.
     public func wipe(newName: String? = nil) {
         guard !isRunning else { return }
         FileBytes.removeAll(below: folder)

@@ -3,19 +3,20 @@ internal import Glibc
 internal import Machine
 internal import Wire
 
-/// One connection to the engine, for one thread. Nothing blocks but `wait`, which also sends what the calls before it
-/// had to say.
+/// One connection to the engine, for one thread. Only `wait` blocks; it also sends the output that
+/// earlier calls queued.
 ///
-/// Subjects are named without the cluster's id, which stands in front of each on the wire: `l.5`, `s.5`, `e.2`.
-/// `s.*` are kept in the stream `S`, `e.*` in `E`. Sequences count the messages of a whole stream, so those of one
-/// subject grow but have holes.
+/// Subjects are named without the cluster's id, which prefixes each on the wire: `l.5`, `s.5`,
+/// `e.2`. `s.*` are kept in the stream `S`, `e.*` in `E`. Sequences count the messages of a whole
+/// stream, so those of one subject grow but have holes.
 public final class EngineLink {
     public struct Address: Equatable, Sendable {
         public var host: String
         public var port: UInt16
         public var user: String
         public var password: String
-        /// Under TLS, whatever the engine asks for. Without it a password goes only to one that does not offer TLS.
+        /// Always use TLS. If false, the password is sent unencrypted only to an engine that does
+        /// not offer TLS.
         public var isSecure = false
 
         public init(host: String, port: UInt16, user: String, password: String) {
@@ -29,9 +30,9 @@ public final class EngineLink {
     private enum Phase: Equatable {
         /// Not connected; tries again at this time.
         case away(untilMs: UInt64)
-        /// The server speaks first.
+        /// Waiting for the server's greeting.
         case greeting
-        /// Everything was said, and the server has not answered to a PING behind it.
+        /// The handshake was sent, followed by a PING that the server has not answered yet.
         case confirming
         case open
     }
@@ -49,22 +50,25 @@ public final class EngineLink {
         var dueMs: UInt64
     }
 
-    /// An append that a leader did not answer by then is unknown; an election takes 4 to 9 s, and whoever waits for
-    /// it repeats the append.
+    /// An append without a reply after this time has an unknown outcome. An election takes 4 to 9
+    /// s, during which the caller repeats the append.
     private static let replyWaitMs: UInt64 = 2_000
     /// The answer to a change of streams may need an election.
     private static let provideWaitMs: UInt64 = 10_000
-    /// A request that nobody could take fails at once. Whoever repeats it at once must not spin.
+    /// A request with no responder fails at once. This pause keeps a caller that retries from
+    /// spinning.
     private static let failurePauseMs: UInt64 = 200
-    /// While another append to the subject is under way. It takes one round trip among the engines.
+    /// The pause while another append to the subject is in flight, which takes one round trip among
+    /// the engines.
     private static let contentionPauseMs: UInt64 = 2
     /// The first pause before another attempt to connect, and the longest: each is twice the one before.
     private static let reconnectMsMin: UInt64 = 100
     private static let reconnectMsMax: UInt64 = 2_000
     private static let connectWaitMs: UInt64 = 3_000
-    /// A connection on which nothing is heard is asked, and given up after as long again.
+    /// After this much silence the link sends a PING. After as long again it drops the connection.
     private static let quietMs: UInt64 = 10_000
-    /// What may wait to be sent: live messages are dropped at the first, all others at the second.
+    /// Limits on queued output. Live messages are dropped above the first limit, all others above
+    /// the second.
     private static let liveBytesMax = 16 << 20
     private static let outputBytesMax = 128 << 20
     private static let chainsBytesMax: UInt64 = 512 << 20
@@ -79,7 +83,7 @@ public final class EngineLink {
     private var phaseSinceMs: UInt64 = 0
     private var reconnectMs = reconnectMsMin
     private var heardMs: UInt64 = 0
-    /// When a PING was sent because nothing was heard; 0 if none is unanswered.
+    /// When a PING was sent on a silent connection; 0 if none is unanswered.
     private var askedMs: UInt64 = 0
 
     private var subscriptions: [String] = []
@@ -92,7 +96,7 @@ public final class EngineLink {
     private var events: [EngineEvent] = []
     private var nowMs = Clock.monotonicMs()
 
-    /// Why the engine did not carry out a request the last time that it said so; for the log.
+    /// The last error that the engine reported for a request; for the log.
     public private(set) var trouble: String?
 
     private let isShared: Bool
@@ -107,7 +111,7 @@ public final class EngineLink {
         inbox = "i.\(String(UInt64.random(in: 0 ... .max), radix: 36))"
     }
 
-    /// Where to connect from now on. A connection that stands goes on.
+    /// Where to connect from now on. An open connection is kept.
     public func use(_ addresses: [Address]) {
         self.addresses = addresses
         nextAddress = 0
@@ -164,8 +168,9 @@ public final class EngineLink {
             """, .read(ticket: ticket, []), within: Self.replyWaitMs)
     }
 
-    /// Makes the streams `S` and `E`, or gives them as many replicas as there are members now, at most five. `done`
-    /// is the answer. Engines that are shared keep three copies, or fewer if they are fewer.
+    /// Makes the streams `S` and `E`, or gives them as many replicas as there are members now, at
+    /// most five. `done` is the answer. Shared engines keep three replicas, or fewer if there are
+    /// fewer servers.
     public func provide(streamsFor members: Int, ticket: UInt64) {
         let replicas = isShared ? 3 : min(5, max(1, members))
         carryOn(Provision(replicas: replicas, mayBeFewer: isShared, prefix: prefix), ticket)
@@ -210,7 +215,8 @@ public final class EngineLink {
             "$JS.API.\(name)", replyTo: reply, Array(body.utf8), to: &socket!.output)
     }
 
-    /// Notes a request and gives the subject for its answer. Nil if it can't be sent: then it has failed already.
+    /// Registers a request and returns its reply subject. If the request cannot be sent, fails it
+    /// and returns nil.
     private func expect(_ request: Request, within waitMs: UInt64, bytes: Int) -> String? {
         // The last `wait` may be long ago.
         nowMs = Clock.monotonicMs()
@@ -286,14 +292,14 @@ public final class EngineLink {
             nowMs = Clock.monotonicMs()
             let progress = socket!.proceed(
                 canRead: seen & ~Int16(POLLOUT) != 0, canWrite: seen & Int16(POLLOUT) != 0)
-            // What came before the end counts.
+            // Process the data that arrived before the connection closed.
             hear()
             if case .closed(let why) = progress, socket != nil { lose(why: why) }
         }
         return both[0].revents != 0
     }
 
-    /// Does what is due.
+    /// Handles the timers that are due.
     private func attend() {
         switch phase {
         case .away(let untilMs): if nowMs >= untilMs { connect() }
@@ -302,7 +308,7 @@ public final class EngineLink {
                 lose(why: "the engine does not answer")
             }
         case .open:
-            // Counted from the question: the caller may not have listened for long.
+            // Count from the PING, because the caller may not have polled for a long time.
             if askedMs > 0, nowMs >= askedMs + Self.quietMs {
                 lose(why: "the engine does not answer")
             } else if askedMs == 0, nowMs >= heardMs + Self.quietMs {
@@ -412,7 +418,7 @@ public final class EngineLink {
         case .ok: break
         case .refusal(let reason):
             let why = "the engine says: \(socket!.text(reason))"
-            // Others, such as a subject without permission, leave the connection as it is.
+            // Other errors, such as a subject without permission, leave the connection as it is.
             if isConnected { trouble = why } else { lose(why: why) }
         case .message(let message): take(message)
         }
@@ -451,7 +457,7 @@ public final class EngineLink {
     // MARK: Answers
 
     private func answer(_ message: NATSMessage, to number: UInt64) {
-        // A late one, after its request was given up.
+        // Ignore a late reply to a request that was given up.
         guard var item = pending.removeValue(forKey: number) else { return }
         let status = socket!.look { NATSHeaders.status(in: $0, message.headers) }
         if status == 503 {
@@ -459,7 +465,7 @@ public final class EngineLink {
                 item.request, sentMs: item.sentMs, why: "no engine has this stream at the moment")
         }
         if case .read(let ticket, var messages) = item.request {
-            // Taken out, so that the array is not copied for each message.
+            // Drop the request's reference to the array, so that it is not copied for each message.
             item.request = .trim(ticket: ticket)
             switch status {
             case nil:

@@ -1,14 +1,14 @@
 internal import Glibc
 internal import Machine
 
-/// A TCP connection that never blocks, with the bytes that wait on both sides of it.
+/// A non-blocking TCP connection with input and output buffers.
 @safe final class EngineSocket {
     enum Progress: Equatable {
         case goesOn
         case closed(why: String)
     }
 
-    /// What is read at once.
+    /// The size of one read.
     private static let readBytes = 64 << 10
 
     let fd: Int32
@@ -37,7 +37,7 @@ internal import Machine
     var waitsToSend: Bool { !isConnected || (outputStart < output.count && !waitsForPeer) }
     var outputBytes: Int { output.count - outputStart }
 
-    /// Carries on with whatever is possible now.
+    /// Does all I/O that is possible without blocking.
     func proceed(canRead: Bool, canWrite: Bool) -> Progress {
         if !isConnected {
             guard canWrite || canRead else { return .goesOn }
@@ -116,7 +116,8 @@ internal import Machine
         return .goesOn
     }
 
-    /// All that is there: what TLS has decrypted does not make the socket readable again.
+    /// Reads all available data: bytes that TLS has already decrypted do not make the socket
+    /// readable again.
     private func receive(through tls: EngineTLS) -> Progress {
         waitsForPeer = false
         while true {
@@ -138,7 +139,7 @@ internal import Machine
 
     // MARK: What was received
 
-    /// The unread bytes, for one look at them.
+    /// Passes the unread bytes to `body`. They are valid only during that call.
     func look<Result>(_ body: (RawSpan) -> Result) -> Result {
         unsafe input.withUnsafeBytes { bytes in
             unsafe body(UnsafeRawBufferPointer(rebasing: bytes[inputStart...]).bytes)

@@ -17,15 +17,15 @@ internal import Glibc
     init?(_ socket: Int32, host: String) {
         ERR_clear_error()
         guard let context = unsafe SSL_CTX_new(TLS_client_method()) else { return nil }
-        // The session keeps it.
+        // The session keeps its own reference to the context.
         defer { unsafe SSL_CTX_free(context) }
         unsafe SSL_CTX_ctrl(context, SSL_CTRL_SET_MIN_PROTO_VERSION, Int(TLS1_2_VERSION), nil)
-        // SSL_CERT_FILE and SSL_CERT_DIR name others than the machine's.
+        // SSL_CERT_FILE and SSL_CERT_DIR override the machine's trusted authorities.
         unsafe SSL_CTX_set_default_verify_paths(context)
         unsafe SSL_CTX_set_verify(context, SSL_VERIFY_PEER, nil)
         guard let handle = unsafe SSL_new(context) else { return nil }
         unsafe self.handle = unsafe handle
-        // What is sent again may lie elsewhere by then, and a part of it may leave.
+        // The buffer may move before a write is retried, and partial writes are allowed.
         let modes = SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER | SSL_MODE_ENABLE_PARTIAL_WRITE
         unsafe SSL_ctrl(handle, SSL_CTRL_MODE, Int(modes), nil)
         let isAddress =

@@ -1,6 +1,6 @@
 internal import Wire
 
-/// Something that takes several questions to the engine, one after another. To begin again does no harm.
+/// A task made of several consecutive requests to the engine. It is safe to restart.
 protocol Errand: Sendable {
     /// The request's name in JetStream's API, and its body.
     var question: (name: String, body: String) { get }
@@ -67,7 +67,7 @@ struct Provision: Errand {
     mutating func take(_ answer: JetStreamAnswer) -> ErrandProgress {
         switch step {
         case .look where answer.errorCode == JetStreamAnswer.streamNotFound: step = .create
-        // Whoever looks after shared engines may have chosen another number.
+        // The operator of shared engines may have chosen another replica count.
         case .look where answer.errorCode == 0 && answer.replicas != replicas && !mayBeFewer:
             step = .change
         case .create where mayBeFewer && replicas > 1 && answer.lacksServers: replicas -= 1
@@ -80,7 +80,8 @@ struct Provision: Errand {
     }
 }
 
-/// Cuts the oldest quarter off `E` when it has grown too large. Whoever needed that asks a member for a copy.
+/// Cuts the oldest quarter off `E` when it has grown too large. A node that still needs those
+/// messages asks a member for a copy.
 struct Tidying: Errand {
     private enum Step { case look, last, trim }
 

@@ -16,7 +16,8 @@ enum FileBytes {
         }
     }
 
-    /// For nobody else's eyes. Written beside and renamed, so that nobody reads half of it. Answers what went wrong.
+    /// Writes a file that only its owner can read. Uses a temporary file and a rename, so readers
+    /// never see partial contents. Returns errno on failure.
     static func write(_ bytes: [UInt8], to path: String) -> Int32? {
         let other = path + ".new"
         let fd = unsafe open(other, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0o600)
@@ -28,7 +29,7 @@ enum FileBytes {
         return unsafe rename(other, path) == 0 ? nil : errno
     }
 
-    /// Everything in a folder, and the folder.
+    /// Removes a folder and all of its contents.
     static func removeAll(below path: String) {
         if let folder = unsafe opendir(path) {
             while let entry = unsafe readdir(folder) {

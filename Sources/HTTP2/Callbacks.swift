@@ -1,8 +1,7 @@
 internal import CNghttp2
 internal import Glibc
 
-/// What nghttp2 calls while it reads and writes. Each notes an event, or copies bytes; nothing of the node
-/// runs inside.
+/// The callbacks of nghttp2. Each only records an event or copies bytes, and runs no node code.
 enum Callbacks {
     nonisolated(unsafe) static let shared: OpaquePointer? = {
         var callbacks: OpaquePointer?
@@ -49,7 +48,7 @@ enum Callbacks {
 
     private static let takeField: nghttp2_on_header_callback = {
         handle, frame, name, nameCount, value, valueCount, _, data in
-        // Fields behind a body say nothing that we use.
+        // Trailers are ignored.
         guard let frame = unsafe frame, unsafe isRequest(frame) else { return 0 }
         let session = unsafe session(data)
         unsafe session.pointee.request.take(
@@ -85,7 +84,7 @@ enum Callbacks {
         return 0
     }
 
-    /// nghttp2 answers such a frame by a reset, which the client need not read.
+    /// nghttp2 answers an invalid frame with a reset, which the client may never read.
     private static let frameRefused: nghttp2_on_invalid_frame_recv_callback = { _, _, _, data in
         unsafe session(data).pointee.countIdleFrame()
         return 0
@@ -143,7 +142,7 @@ enum Callbacks {
         unsafe nghttp2_session_set_stream_user_data(handle, id, nil)
         unsafe stream.pointee.isGone = true
         if unsafe !stream.pointee.isAnnounced {
-            // Its request never became whole.
+            // The stream closed before its request head was complete.
             unsafe session.pointee.free(stream)
             return 0
         }
@@ -151,8 +150,8 @@ enum Callbacks {
         return 0
     }
 
-    /// A reply that is complete before its request ends the stream: the client need not send the rest
-    /// (RFC 9113, 8.1).
+    /// A reply that is complete before its request ends the stream: the client need not send the
+    /// rest (RFC 9113, 8.1).
     private static let frameSent: nghttp2_on_frame_send_callback = { handle, frame, _ in
         guard let frame = unsafe frame else { return 0 }
         let head = unsafe frame.pointee.hd

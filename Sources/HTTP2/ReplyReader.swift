@@ -1,13 +1,13 @@
 /// Reads the HTTP/1.1 reply that the node writes for a stream, so that it can be sent as HTTP/2.
 ///
-/// The head is gathered until it is whole; of the body the framing is taken off. What is read here was written by
-/// the node itself, so a reply that makes no sense ends the stream and is not mended.
+/// The head is buffered until it is complete, and the body's framing is removed. The node wrote the
+/// reply itself, so a malformed reply is not repaired: it ends the stream.
 struct ReplyReader {
     enum Body: Equatable {
         case none
         case length(UInt64)
         case chunks
-        /// To the end of the connection, or of a protocol that follows the reply.
+        /// The body lasts until the connection or the upgraded protocol ends.
         case rest
     }
 
@@ -29,7 +29,7 @@ struct ReplyReader {
         return false
     }
 
-    /// Nothing but the sender's end closes the body.
+    /// Whether the body ends only when the sender closes.
     var goesToTheEnd: Bool {
         if case .rest = place { return true }
         return false
@@ -46,8 +46,8 @@ struct ReplyReader {
 
     mutating func end() { place = .done }
 
-    /// Finds the next bytes of the body itself: skips framing from `start` on, and answers how many payload
-    /// bytes begin there. 0: nothing is left, or the body is done.
+    /// Advances `start` past any framing and returns the number of payload bytes there. Returns 0
+    /// if the input is used up or the body is complete.
     mutating func payload(_ bytes: UnsafePointer<UInt8>, _ start: inout Int, end: Int) -> Int {
         while start < end {
             switch place {
@@ -112,7 +112,7 @@ struct ReplyHead {
     private(set) var body = ReplyReader.Body.rest
     private(set) var fields: [Field] = []
 
-    /// nil: this is no head of a reply.
+    /// Returns false if the bytes are not a valid reply head.
     mutating func read(_ bytes: UnsafeMutableBufferPointer<UInt8>, isToHead: Bool) -> Bool {
         fields.removeAll(keepingCapacity: true)
         body = .rest
@@ -153,7 +153,7 @@ struct ReplyHead {
                 }
         }
         switch field.name.count {
-        // What concerns one connection has no place in HTTP/2 (RFC 9113, 8.2.2).
+        // HTTP/2 forbids connection-specific fields (RFC 9113, 8.2.2).
         case 10 where isNamed("connection") || isNamed("keep-alive"): return
         case 7 where isNamed("upgrade"): return
         case 20 where isNamed("sec-websocket-accept"): return

@@ -1,7 +1,7 @@
 /// The head of an HTTP/1.1 request, written as the fields of an HTTP/2 request arrive.
 ///
-/// nghttp2 has checked names, values, and that pseudo-fields come first and once. What could still forge a
-/// request line is looked for here.
+/// nghttp2 has checked names and values, and that pseudo-fields come first and only once. This type
+/// checks the remaining ways to forge a request line.
 struct RequestText {
     private var method: [UInt8] = []
     private var path: [UInt8] = []
@@ -36,7 +36,8 @@ struct RequestText {
     mutating func take(
         _ name: UnsafeBufferPointer<UInt8>, _ value: UnsafeBufferPointer<UInt8>, most: Int
     ) {
-        // The HTTP parser has a limit of its own. It needs the bytes up to there to refuse the head.
+        // The HTTP parser has a limit of its own. It needs the bytes up to there to refuse the
+        // head.
         guard !isTooLong else { return }
         isTooLong = count > most
         if unsafe name.first == 0x3A {
@@ -53,7 +54,7 @@ struct RequestText {
             unsafe cookies += value
             return
         }
-        // The authority says the same.
+        // `:authority` already gives the host.
         if unsafe isNamed(name, "host"), !authority.isEmpty { return }
         if unsafe isNamed(name, "content-length") { hasLength = true }
         unsafe fields += name
@@ -68,7 +69,7 @@ struct RequestText {
                 UnsafeBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
     }
 
-    /// A head that is too long has no end, so that the reader's own limit refuses it.
+    /// An oversized head is written without its end, so that the HTTP parser's limit refuses it.
     func write(into text: inout [UInt8], framing: StreamState.Framing) {
         if isTunnel {
             text.append(static: "GET ")
@@ -86,7 +87,7 @@ struct RequestText {
         if isTunnel {
             text.append(static: "Connection: Upgrade\r\nUpgrade: ")
             text += upgrade
-            // It proves nothing here, where nobody between can take one protocol for another.
+            // A fixed key is enough: here no intermediary can confuse the two protocols.
             text.append(static: "\r\nSec-WebSocket-Key: bmVlZGxldGFpbCBodHRwMg==\r\n")
         }
         text += fields
@@ -98,7 +99,7 @@ struct RequestText {
         if isTooLong { return }
         if framing == .chunks { text.append(static: "Transfer-Encoding: chunked\r\n") }
         if framing == .none, !hasLength, method.first == 0x50 {
-            // PUT, POST and PATCH say that nothing follows.
+            // PUT, POST and PATCH declare their empty body explicitly.
             text.append(static: "Content-Length: 0\r\n")
         }
         text.append(static: "\r\n")

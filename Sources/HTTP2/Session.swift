@@ -2,21 +2,21 @@ internal import CNghttp2
 internal import Glibc
 import Invariant
 
-/// One HTTP/2 connection without its socket, seen as many lines of HTTP/1.1.
+/// One HTTP/2 connection without its socket. Each stream looks like an HTTP/1.1 connection.
 ///
-/// Each request becomes a stream that reads as the text of an HTTP/1.1 request, and whose reply is written
-/// as one; so the rest of the node needs to know one form of HTTP. Flow control, header compression and
-/// the order of frames are nghttp2's. Extended CONNECT (RFC 8441) reads as an upgrade to WebSocket.
+/// A stream delivers its request as HTTP/1.1 text and takes its reply as HTTP/1.1 text, so the rest
+/// of the node handles only one form of HTTP. nghttp2 does flow control, header compression and
+/// frame ordering. Extended CONNECT (RFC 8441) appears as an upgrade to WebSocket.
 ///
-/// It is used like a driver of sockets: bytes go in by `receive`, events come out of `next`, each stream has one
-/// `send` in flight, and `write` fills what the connection itself sends.
+/// It is used like a socket driver: `receive` takes bytes, `next` returns events, and `write`
+/// produces the connection's output. Each stream has at most one `send` in flight.
 ///
 /// A handle: copies mean the same session. One thread at a time may use it.
 @safe public struct HTTP2Session {
     let state: UnsafeMutablePointer<SessionState>
 
     public struct Limits: Sendable {
-        /// Requests and live streams at once; further ones are refused, and the client tries again.
+        /// The most concurrent streams. Further streams are refused, and the client retries.
         public var streamsMax = 1000
         /// A longer head is cut here, and the HTTP parser then refuses it.
         public var headBytesMax = 16 * 1024
@@ -24,7 +24,7 @@ import Invariant
         public init() {}
     }
 
-    /// Bytes of a request that may arrive before any are used, for one stream and for all.
+    /// The flow-control windows for one stream and for the whole connection.
     static let streamWindowBytes = 256 * 1024
     static let windowBytes = 1 << 20
 
@@ -71,9 +71,9 @@ import Invariant
 
     // MARK: In
 
-    /// Takes bytes that have arrived, and answers how many. After each call, whatever it answers, `next` must be
-    /// asked until it has no more events: they may refer to these bytes. nil: the peer is hostile or speaks
-    /// something else; `write` still gives a frame that says so, and then the session is over.
+    /// Consumes received bytes and returns their count. After every call, drain `next`, because its
+    /// events may point into these bytes. nil means that the peer is hostile or does not speak
+    /// HTTP/2. `write` then produces a last error frame, and the session is over.
     public func receive(_ bytes: UnsafeRawBufferPointer, nowMs: UInt64) -> Int? {
         if unsafe state.pointee.isRefused { return nil }
         unsafe state.pointee.refill(nowMs)
@@ -96,8 +96,8 @@ import Invariant
         unsafe state.pointee.unwritten > 0 || nghttp2_session_want_write(state.pointee.handle) != 0
     }
 
-    /// Fills the room with frames, and answers how many bytes these are. Ask `next` after it: sends of
-    /// streams may have left.
+    /// Fills `room` with frames and returns the byte count. Call `next` afterwards, because stream
+    /// sends may have completed.
     public func write(into room: UnsafeMutableRawBufferPointer) -> Int {
         var count = 0
         while count < room.count {
@@ -118,8 +118,8 @@ import Invariant
         return count
     }
 
-    /// Asks the client to open no more streams here; those that are open go on. With `isFinal` false it is an
-    /// announcement, and requests that are under way still arrive.
+    /// Sends GOAWAY: the client must open no more streams, and open streams continue. If `isFinal`
+    /// is false, this is only a notice, and requests in flight are still accepted.
     public func goAway(isFinal: Bool) {
         if isFinal {
             unsafe nghttp2_submit_goaway(
@@ -131,7 +131,7 @@ import Invariant
         }
     }
 
-    /// Gives up what is open and tells the client: the session is over when that has been written.
+    /// Abandons all open streams and queues GOAWAY. The session is over once that is written.
     public func terminate() {
         unsafe nghttp2_session_terminate_session(
             state.pointee.handle, NGHTTP2_NO_ERROR.rawValue)
@@ -148,8 +148,8 @@ import Invariant
     /// The head of a request has begun. Until its end nothing else can arrive.
     public var isWithinHead: Bool { unsafe state.pointee.unfinishedCount > 0 }
 
-    /// The connection is lost: `.gone` follows for each stream that is open. Input that was not handed out yet
-    /// is dropped, because its bytes may belong to somebody else by now.
+    /// Call this when the connection is lost. `.gone` follows for each open stream. Undelivered
+    /// input is dropped, because its buffer may have been reused.
     public func end() {
         unsafe state.pointee.dropInput()
         var next = unsafe state.pointee.firstStream
@@ -168,15 +168,15 @@ import Invariant
 
 /// What happened to one stream of a connection.
 @safe public enum HTTP2Event {
-    /// Text of an HTTP/1.1 request, or bytes of its body. A stream's first event: its `line` is not set.
-    /// The bytes are valid until the next call of `next`.
+    /// Text of an HTTP/1.1 request, or bytes of its body. In a stream's first event, `line` is not
+    /// set yet. The bytes are valid until the next call of `next`.
     case received(HTTP2Stream, UnsafeRawBufferPointer)
     /// The client of an upgraded stream sends no more.
     case ended(HTTP2Stream)
-    /// What was given to `send` has left.
+    /// The stream's `send` has completed.
     case sent(HTTP2Stream)
     /// The stream is complete, or was given up by the client: close it.
     case gone(HTTP2Stream)
-    /// Its `close` is done; the handle is not valid any more.
+    /// The stream's `close` has completed. Its handle is no longer valid.
     case closed(line: UInt32)
 }

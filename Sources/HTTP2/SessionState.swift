@@ -14,21 +14,21 @@ internal import Glibc
         var bytes: UnsafePointer<UInt8>?
         var start = 0
         var count = 0
-        /// How much of the windows they take.
+        /// How many bytes count against the flow-control windows.
         var flow = 0
     }
 
-    /// Frames that ask for work and carry nothing: what a client may send at once, and how soon it may again.
+    /// The rate limit for frames that cost work but carry no data: burst size and refill interval.
     private static let idleFramesMax = 1000
     private static let idleFrameMs: UInt64 = 20
-    /// Text of requests made at one time. A few bytes of compressed fields can become kilobytes, so reading
-    /// pauses there.
+    /// Reading pauses once this much request text is buffered. A few bytes of compressed fields can
+    /// expand to kilobytes.
     static let textBytesMax = 64 * 1024
 
     let limits: HTTP2Session.Limits
     var handle: OpaquePointer
     private(set) var firstStream: UnsafeMutablePointer<StreamState>?
-    /// Streams that the owner knows of, and those whose request is not whole.
+    /// The streams announced to the owner, and those whose request head is incomplete.
     private(set) var streamCount = 0
     private(set) var unfinishedCount = 0
     var events: [Event] = []
@@ -57,7 +57,7 @@ internal import Glibc
 
     init(limits: HTTP2Session.Limits) {
         self.limits = limits
-        // Set as soon as nghttp2 has made it.
+        // A placeholder until nghttp2 has created the session.
         unsafe handle = unsafe OpaquePointer(bitPattern: 8).unsafelyUnwrapped
     }
 
@@ -68,7 +68,7 @@ internal import Glibc
         unfinishedCount += 1
     }
 
-    /// Its request is whole.
+    /// Announces a stream whose request head is complete.
     mutating func announce(_ stream: UnsafeMutablePointer<StreamState>) {
         unsafe stream.pointee.isAnnounced = true
         unfinishedCount -= 1
@@ -138,7 +138,7 @@ internal import Glibc
         return nil
     }
 
-    /// The bytes handed out last are used, so the client may send as many more; unless the stream was paused.
+    /// Returns flow-control credit for the bytes delivered last, unless their stream is paused.
     private mutating func settleFlow() {
         guard lastFlow > 0 else { return }
         let flow = lastFlow
@@ -159,7 +159,7 @@ internal import Glibc
         events.removeAll { $0.kind == .received }
     }
 
-    /// An idle connection keeps no room for them.
+    /// Clears the events. An idle connection keeps no large buffers for them.
     private mutating func forgetEvents() {
         place = 0
         events.removeAll(keepingCapacity: events.capacity <= 16)

@@ -2,18 +2,18 @@ internal import CNghttp2
 internal import Glibc
 import Invariant
 
-/// One request of an HTTP/2 connection and its reply, as a line of HTTP/1.1 text.
+/// One HTTP/2 request and its reply, both as HTTP/1.1 text.
 @safe public struct HTTP2Stream {
     let state: UnsafeMutablePointer<StreamState>
 
-    /// The owner's number for it.
+    /// The owner's number for this stream.
     public var line: UInt32? {
         get { unsafe state.pointee.line == .max ? nil : state.pointee.line }
         nonmutating set { unsafe state.pointee.line = newValue ?? .max }
     }
 
-    /// Sends text of the reply. The bytes must stay where they are until `.sent`, and nothing else may be sent
-    /// before.
+    /// Sends text of the reply. Until `.sent`, the bytes must stay valid and no other send may
+    /// start.
     public func send(_ bytes: UnsafePointer<UInt8>, count: Int) {
         unsafe invariant(state.pointee.pending == nil, "a stream has one send in flight")
         guard unsafe !state.pointee.isGone, count > 0 else { return }
@@ -24,7 +24,7 @@ import Invariant
         resumeBody()
     }
 
-    /// The reply is complete, also where only the connection's end says so.
+    /// Marks the reply as complete, even if its body would otherwise end only with the connection.
     public func finishSending() {
         guard unsafe !state.pointee.isGone else { return }
         guard unsafe state.pointee.hasHead else { return reset(NGHTTP2_INTERNAL_ERROR) }
@@ -45,7 +45,7 @@ import Invariant
         unsafe state.pointee.unconsumed = 0
     }
 
-    /// Gives the stream up; `.closed` follows. What a send refers to is not read any more.
+    /// Abandons the stream; `.closed` follows. The bytes of a pending send are no longer read.
     public func close() {
         guard unsafe !state.pointee.isReleased else { return }
         if unsafe !state.pointee.isGone {
@@ -77,7 +77,7 @@ import Invariant
             unsafe state.pointee.isDeferred = false
             unsafe nghttp2_session_resume_data(session, state.pointee.id)
         } else if unsafe !state.pointee.hasBody || state.pointee.reader.isDone {
-            // Nobody will ask for these bytes.
+            // nghttp2 will never read these bytes.
             unsafe StreamState.dropPending(state)
         }
     }
@@ -102,7 +102,7 @@ import Invariant
         }
     }
 
-    /// Where the empty line ends that ends the head, counted from the first byte of `before`.
+    /// The offset after the head's closing empty line, counted from the start of `before`.
     private static func endOfHead(
         _ before: [UInt8], _ part: UnsafeBufferPointer<UInt8>
     ) -> Int? {
@@ -130,7 +130,7 @@ import Invariant
         let result = unsafe state.pointee.head.withUnsafeMutableBufferPointer { bytes -> Int32 in
             guard unsafe owner.pointee.reply.read(bytes, isToHead: isToHead) else { return -1 }
             var status = unsafe owner.pointee.reply.status
-            // A protocol that follows the head is an ordinary body (RFC 8441, 5).
+            // In HTTP/2, an upgraded protocol is sent as an ordinary body (RFC 8441, 5).
             if status == 101, isTunnel { status = 200 }
             let isInformal = status < 200
             let start = unsafe bytes.baseAddress.unsafelyUnwrapped
@@ -185,7 +185,7 @@ import Invariant
 }
 
 @safe struct StreamState {
-    /// How the request's body reads as HTTP/1.1.
+    /// The HTTP/1.1 framing of the request's body.
     enum Framing {
         case none, length, chunks, tunnel
     }
@@ -201,7 +201,7 @@ import Invariant
     var next: UnsafeMutablePointer<StreamState>?
     var previous: UnsafeMutablePointer<StreamState>?
 
-    /// Its request was whole: the owner learns of the stream.
+    /// The request head is complete, so the stream is reported to the owner.
     var isAnnounced = false
     /// nghttp2 has closed the stream.
     var isGone = false
@@ -210,15 +210,15 @@ import Invariant
     /// The last frame of the reply has left.
     var isComplete = false
     var isPaused = false
-    /// nghttp2 waits to be told of more body.
+    /// nghttp2 has deferred the body until `resumeBody` is called.
     var isDeferred = false
-    /// The reply's head was submitted, and has a body behind it.
+    /// Whether the reply's head was submitted, and whether a body follows it.
     var hasHead = false
     var hasBody = false
 
-    /// Bytes delivered to an owner that takes no more now.
+    /// Bytes delivered while paused. Their flow-control credit has not been returned.
     var unconsumed = 0
-    /// A head that has come in part.
+    /// The buffered part of an incomplete reply head.
     var head: [UInt8] = []
     var reader = ReplyReader()
     /// The bytes being sent. They belong to the stream's owner.
@@ -226,15 +226,15 @@ import Invariant
     var pendingStart = 0
     var pendingEnd = 0
 
-    /// All of the send was used.
+    /// Completes the pending send.
     static func dropPending(_ stream: UnsafeMutablePointer<StreamState>) {
         guard unsafe stream.pointee.pending != nil else { return }
         unsafe stream.pointee.pending = nil
         unsafe stream.pointee.owner.pointee.events.append(.init(kind: .sent, stream: stream))
     }
 
-    /// Copies what there is of the body. The framing behind it is taken as well, so that the end is seen with
-    /// the last bytes.
+    /// Copies the available body bytes. It also consumes the framing after them, so that the end of
+    /// the body is detected together with its last bytes.
     static func readBody(
         _ stream: UnsafeMutablePointer<StreamState>, into room: UnsafeMutablePointer<UInt8>,
         count: Int

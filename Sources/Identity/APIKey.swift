@@ -10,7 +10,7 @@ public struct Scopes: OptionSet, Sendable, BitwiseCopyable {
     public static let write = Scopes(rawValue: 2)
     public static let admin = Scopes(rawValue: 4)
 
-    /// The scope of this name, or nil: an unknown scope is the asker's mistake, never ignored.
+    /// The scope with this name, or nil. An unknown scope is a client error and is never ignored.
     public init?(name: RawSpan) {
         let whole = 0..<name.byteCount
         if name.matches("read", at: whole) {
@@ -27,8 +27,8 @@ public struct Scopes: OptionSet, Sendable, BitwiseCopyable {
 
 /// `ntl_` and 256 random bits in base64url: 47 characters.
 ///
-/// The store keeps `digest` and `displayPrefix`, never the key. One round of SHA-256 is enough for
-/// a secret nobody chose. Digests are compared in constant time.
+/// The store keeps `digest` and `displayPrefix`, never the key. One round of SHA-256 is enough,
+/// because the key is random. Digests are compared in constant time.
 public enum APIKey {
     public static let randomBytes = 32
     public static let textCount = 47
@@ -45,7 +45,7 @@ public enum APIKey {
         return text
     }
 
-    /// What to look a key up by, or nil where this can't be a key and nothing needs hashing.
+    /// The digest used to look up a key. Returns nil, without hashing, if the key is malformed.
     public static func digest(of text: RawSpan) -> Digest? {
         guard text.byteCount == textCount, text.matches("ntl_", at: 0..<4) else { return nil }
         var scratch = InlineArray<32, UInt8>(repeating: 0)

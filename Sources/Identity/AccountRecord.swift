@@ -1,11 +1,11 @@
-/// An account as it lies in the store: a flat JSON object, so that an operator can read it.
+/// The stored form of an account: a flat JSON object, so that an operator can read it.
 ///
 ///     {"id":"…","name":"alice","password":"$scrypt$…","state":"active","created_at":1795236826592}
 ///
-/// The password is the hash's own text, which says what it cost. Who has signed up with an e-mail address
-/// has a member `email` too.
+/// `password` is the encoded hash, which includes its cost parameters. An account created with an
+/// e-mail address also has the member `email`.
 extension Account {
-    /// What `init(encoded:)` looks at, at most: far more than any account takes.
+    /// The longest input of `init(encoded:)`: far more than any account needs.
     public static let encodedBytesMax = 1024
 
     public var encoded: [UInt8] {
@@ -28,8 +28,8 @@ extension Account {
         return output
     }
 
-    /// Reads an account; nil where it is not whole, or says something this version doesn't know: an
-    /// account read in part could let somebody in whom a later version keeps out.
+    /// Reads an account. Returns nil if it is incomplete or has content unknown to this version.
+    /// Ignoring that content could admit a user whom a later version has locked out.
     public init?(encoded: RawSpan) {
         guard encoded.byteCount <= Self.encodedBytesMax else { return nil }
         var id: Identifier?

@@ -1,10 +1,10 @@
-/// What an `Authorization` header asks for (RFC 9110 section 11.4, RFC 6750 section 2.1).
+/// A parsed `Authorization` header (RFC 9110 section 11.4, RFC 6750 section 2.1).
 ///
-/// A bearer token's own characters aren't looked at: what verified before is found by comparing
-/// all of them, and anything else has to get past `TokenVerifier` or `APIKey`.
+/// The characters of a bearer token are not validated here. A cached token must match in every
+/// byte, and any other must pass `TokenVerifier` or `APIKey`.
 public enum AuthorizationHeader: Equatable, Sendable {
     case none
-    /// The token's place in the value.
+    /// The token's range in the header value.
     case bearer(Range<Int>)
     /// Another scheme, or a scheme without a credential.
     case other
@@ -16,8 +16,8 @@ public enum AuthorizationHeader: Equatable, Sendable {
         while start < end, isSpace(value.byte(start)) { start += 1 }
         guard start < end else { return .none }
         guard end - start > 7 else { return .other }
-        // Seven of eight bytes as one word; setting 0x20 makes letters small, and no byte but a
-        // letter becomes one by it.
+        // Compares seven bytes as one word. Setting 0x20 lowercases a letter and never turns
+        // another byte into a letter.
         let word = unsafe value.unsafeLoadUnaligned(fromByteOffset: start, as: UInt64.self)
         guard UInt64(littleEndian: word) << 8 | 0x2020_2020_2020 << 8 == Self.bearer else {
             return .other

@@ -3,14 +3,13 @@ import Invariant
 
 /// Token buckets for any number of principals in fixed memory.
 ///
-/// A bucket is one number, the time at which it will be full again (the 'theoretical arrival time'
-/// of GCRA, ITU-T I.371): spending moves it on by one interval, waiting lets it fall behind now. A
-/// full bucket and an absent one are the same, so entries need no removal: what has recovered is
-/// free to be written over. Keys are 64-bit keyed hashes (`SipHash`), so nobody can choose where
-/// an entry falls.
+/// A bucket is one number: the time at which it is full again (the 'theoretical arrival time' of
+/// GCRA, ITU-T I.371). Spending a token adds one interval to that time. A full bucket equals an
+/// absent one, so entries are never removed, only overwritten. Keys are 64-bit keyed hashes
+/// (`SipHash`), so an attacker can't choose an entry's position.
 ///
-/// When a set of eight is taken by debtors, the one that would recover first gives way. Crowding
-/// the table therefore only ever *forgives*; it can't turn anybody away.
+/// If all eight entries of a set are in use, the one that would refill first is evicted. So a
+/// crowded table can only relax a limit. It never causes a refusal.
 @safe struct BucketTable: ~Copyable {
     /// How fast a bucket fills and how much it holds.
     struct Shape: Equatable, Sendable, BitwiseCopyable {
@@ -22,11 +21,11 @@ import Invariant
 
     struct Level: Equatable, Sendable, BitwiseCopyable {
         var allowed: Bool
-        /// What may still be spent at once.
+        /// The number of tokens available now.
         var remaining: UInt64
         /// Until the bucket is full again.
         var resetNs: UInt64
-        /// Until one more is allowed; zero where one is now.
+        /// The time until the next token is available; zero if one is available now.
         var retryNs: UInt64
     }
 
@@ -52,7 +51,7 @@ import Invariant
 
     deinit { unsafe free(entries) }
 
-    /// Spends one, if there is one.
+    /// Spends a token, if one is available.
     mutating func take(_ key: UInt64, _ shape: Shape, nowNs: UInt64) -> Level {
         let isTaken = take(upTo: 1, key, shape, nowNs: nowNs) == 1
         var after = look(key, shape, nowNs: nowNs)
@@ -77,7 +76,7 @@ import Invariant
         unsafe entry.pointee.fullAtNs -= min(entry.pointee.fullAtNs, count * shape.intervalNs)
     }
 
-    /// How the bucket stands, nothing spent.
+    /// Returns the bucket's level without spending a token.
     func look(_ key: UInt64, _ shape: Shape, nowNs: UInt64) -> Level {
         level(unsafe debt(find(key, nowNs: nowNs), shape, nowNs), shape)
     }
@@ -95,7 +94,8 @@ import Invariant
             retryNs: remaining > 0 ? 0 : shape.intervalNs - left)
     }
 
-    /// Never more than an empty bucket's, so that a clock that went back locks nobody out.
+    /// The time until the bucket is full. It is capped at the refill time of an empty bucket, so
+    /// that a clock that goes back locks nobody out.
     @unsafe private func debt(
         _ entry: UnsafeMutablePointer<Entry>?, _ shape: Shape, _ nowNs: UInt64
     ) -> UInt64 {

@@ -1,4 +1,4 @@
-/// What a token is for. A refresh token buys new tokens and nothing else.
+/// What a token is for. A refresh token can only be exchanged for new tokens.
 public enum TokenUse: Sendable, BitwiseCopyable {
     case access, refresh
 
@@ -10,8 +10,8 @@ public enum TokenUse: Sendable, BitwiseCopyable {
     }
 }
 
-/// What a token says: the members `iss`, `sub`, `name`, `exp`, `iat`, `jti`, `sid`, `typ`, all of them
-/// and no others. `iss` is `needletail`: any other token signed with our secret is an application's.
+/// The claims of our own tokens: exactly `iss`, `sub`, `name`, `exp`, `iat`, `jti`, `sid` and
+/// `typ`. `iss` is `needletail`. Any other token signed with our secret is an application's.
 ///
 /// A member we don't know might narrow what the token allows, so a token that has one is refused
 /// rather than read in part. Times are whole seconds since 1970 (RFC 7519 section 2).
@@ -37,8 +37,8 @@ public struct Claims: Equatable, Sendable, BitwiseCopyable {
         self.use = use
     }
 
-    /// Reads a payload; nil where it isn't exactly what we write, give or take white space and
-    /// the order of members. A member said twice is refused (RFC 7519 section 4 leaves the choice).
+    /// Reads a payload. Returns nil unless it has our exact format, apart from white space and
+    /// member order. A duplicate member is refused, as RFC 7519 section 4 allows.
     init?(_ payload: RawSpan) {
         var isOurs = false
         var subject: Identifier?

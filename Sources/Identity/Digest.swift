@@ -1,6 +1,6 @@
 internal import COpenSSL
 
-/// 32 bytes of SHA-256 or HMAC-SHA256, compared without saying where two of them differ.
+/// 32 bytes of SHA-256 or HMAC-SHA256, compared in constant time.
 public struct Digest: Hashable, Sendable, BitwiseCopyable {
     public static let byteCount = 32
 
@@ -29,7 +29,7 @@ public struct Digest: Hashable, Sendable, BitwiseCopyable {
         return difference == 0
     }
 
-    /// Digests are spread already, and nobody can choose one.
+    /// Digests are already uniformly distributed, and an attacker can't choose one.
     public func hash(into hasher: inout Hasher) {
         for index in 0..<16 { hasher.combine(bytes[index]) }
     }

@@ -1,8 +1,8 @@
 /// An e-mail address that somebody signs up with.
 ///
-/// What the node checks is only what an address can't do without: printable ASCII, one `@`, and a domain
-/// with a dot in it. Whether somebody reads the mail is for a mail to find out. Two spellings that differ
-/// in the case of letters are one address: mail servers treat them so, and people type them so.
+/// The node checks only the minimum: printable ASCII, one `@`, and a domain with a dot. Only
+/// sending a mail could show that the address works. Comparison ignores case, as mail servers and
+/// users do.
 public struct EMailAddress: Hashable, Sendable {
     /// RFC 5321 section 4.5.3.1.3, less the angle brackets.
     public static let bytesMax = 254

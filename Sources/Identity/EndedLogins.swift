@@ -1,32 +1,32 @@
-/// Logins that have ended before their tokens did, and refresh tokens that were used.
+/// Logins that were revoked before their tokens expired, and refresh tokens that were used.
 ///
-/// A token needs no entry anywhere to be in force; what ends early is remembered here until it would
-/// have ended by itself. So the memory grows with log-outs, not with logins. An end wins over everything
-/// older, in whatever order nodes learn of it.
+/// A valid token needs no entry. A revocation is kept until the token would have expired, so memory
+/// grows with logouts, not with logins. A revocation overrides everything older, in whatever order
+/// nodes receive it.
 public struct EndedLogins: ~Copyable {
-    /// 40 bytes each. Past it the end of one login ends all logins of its user.
+    /// An entry takes 40 bytes. Above this limit, ending one login ends all logins of its user.
     public static let endedMaxDefault = 1 << 20
 
-    /// What is to be stored, so that it holds after a restart and on other nodes.
+    /// A revocation. It must be stored, so that it applies after a restart and on other nodes.
     public enum End: Equatable, Sendable, BitwiseCopyable {
-        /// A login (`sid`) or a refresh token (`jti`). After `untilS` nobody needs to know of it.
+        /// A login (`sid`) or a refresh token (`jti`). The entry can be dropped after `untilS`.
         case one(Identifier, untilS: UInt64)
-        /// All of a user's tokens that were issued up to a second.
+        /// All of a user's tokens that were issued up to `issuedUpToS`.
         case all(user: Identifier, issuedUpToS: UInt64)
     }
 
     private let endedMax: Int
-    /// Each with the second after which it can be forgotten.
+    /// Maps each revoked identifier to the time after which it can be dropped.
     private var ended: [Identifier: UInt64] = [:]
     private var issuedUpToS: [Identifier: UInt64] = [:]
-    /// When `ended` is next looked through for what can be forgotten.
+    /// The size of `ended` that triggers the next sweep of expired entries.
     private var sweepAtCount = 1024
 
     public init(endedMax: Int = endedMaxDefault) { self.endedMax = endedMax }
 
     public var count: Int { ended.count + issuedUpToS.count }
 
-    /// Whether a token that verified belongs to a login that goes on.
+    /// Whether the login of a verified token is still active.
     public func isInForce(_ claims: Claims) -> Bool {
         isInForce(login: claims.login, of: claims.subject, issuedAtS: claims.issuedAtS)
     }
@@ -37,7 +37,7 @@ public struct EndedLogins: ~Copyable {
         return issuedAtS > last
     }
 
-    /// The `iat` of a user's next token: later than those that have ended, if it has to be by a second.
+    /// The `iat` of a user's next token: now, but at least a second after all revoked tokens.
     public func issueTimeS(for user: Identifier, nowS: UInt64) -> UInt64 {
         max(nowS, (issuedUpToS[user] ?? 0) + 1)
     }
@@ -55,7 +55,7 @@ public struct EndedLogins: ~Copyable {
         return end
     }
 
-    /// Ends all logins of a user: they log out everywhere, have another secret, or were shut out.
+    /// Ends all logins of a user who logs out everywhere, changes the secret or is locked out.
     public mutating func endAll(of user: Identifier, nowS: UInt64) -> End {
         let end = End.all(user: user, issuedUpToS: issueTimeS(for: user, nowS: nowS))
         apply(end)
@@ -63,14 +63,14 @@ public struct EndedLogins: ~Copyable {
     }
 
     public enum Renewal: Equatable, Sendable {
-        /// The login goes on with new tokens; the used one is to be stored.
+        /// The login continues with new tokens. The caller stores the used token's revocation.
         case renewed(End)
         /// The token was used before. Somebody else has a copy of it, so its login ends.
         case reused(End)
         case ended
     }
 
-    /// A refresh token that verified is used: it buys new tokens once.
+    /// Uses a verified refresh token. It can be exchanged for new tokens only once.
     public mutating func renew(_ claims: Claims, nowS: UInt64) -> Renewal {
         guard isInForce(claims) else { return .ended }
         guard ended[claims.token] == nil else {
@@ -81,7 +81,7 @@ public struct EndedLogins: ~Copyable {
             end(login: claims.token, of: claims.subject, nowS: nowS, lifetimeS: left))
     }
 
-    /// Takes an end from the store: at start, or from another node.
+    /// Applies a stored revocation, at start or from another node.
     public mutating func apply(_ end: End) {
         switch end {
         case .one(let login, let untilS): ended[login] = max(untilS, ended[login] ?? 0)
@@ -89,7 +89,7 @@ public struct EndedLogins: ~Copyable {
         }
     }
 
-    /// Looks through all when there are twice as many as were left the last time.
+    /// Removes expired entries once their total count has doubled since the last sweep.
     private mutating func sweep(nowS: UInt64) {
         guard ended.count >= min(sweepAtCount, endedMax) else { return }
         ended = ended.filter { $0.value > nowS }
@@ -97,7 +97,7 @@ public struct EndedLogins: ~Copyable {
     }
 }
 
-/// An end as it lies in the store: a flat JSON object under the identifier of what has ended.
+/// The stored form of a revocation: a flat JSON object, keyed by the revoked identifier.
 extension EndedLogins.End {
     public var identifier: Identifier {
         switch self {

@@ -2,8 +2,7 @@
 /// ASCII without escapes, and whole numbers.
 ///
 /// Everything else JSON allows (nesting, escapes, fractions, exponents, literals, bytes over 0x7e)
-/// is malformed here. We are the only issuer and write none of it, and what isn't read can't be
-/// read in two ways.
+/// is malformed here. We are the only issuer and write none of it. Refusing it avoids ambiguity.
 struct FlatObject: ~Escapable {
     enum Value: Equatable {
         case text(Range<Int>)
@@ -16,7 +15,7 @@ struct FlatObject: ~Escapable {
         case malformed
     }
 
-    /// Fifteen digits stay below 2^53, so no reader of the token sees another number than we do.
+    /// Fifteen digits stay below 2^53, so every JSON parser reads the same number.
     static let digitsMax = 15
 
     private let bytes: RawSpan
@@ -26,7 +25,7 @@ struct FlatObject: ~Escapable {
     @_lifetime(copy bytes)
     init(_ bytes: RawSpan) { self.bytes = bytes }
 
-    /// The next member. After `end` or `malformed` there is nothing more to ask.
+    /// The next member. Do not call it again after `end` or `malformed`.
     mutating func next() -> Step {
         skipSpace()
         if !begun {

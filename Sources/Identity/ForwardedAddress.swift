@@ -1,6 +1,6 @@
-/// The proxies whose word about their clients we take (`--trusted-proxy`).
+/// The proxies that we trust to report client addresses (`--trusted-proxy`).
 public struct TrustedProxies: Sendable {
-    /// As many as anybody lists by hand; each is looked at for each hop of each request.
+    /// Enough for a hand-written list. Each block is checked for each hop of each request.
     public static let blocksMax = 64
 
     private let blocks: [AddressBlock]
@@ -25,9 +25,9 @@ public struct TrustedProxies: Sendable {
 /// trusted. A client may have forged anything further left. What isn't an address (`unknown`, an
 /// obfuscated name, junk) ends the walk at the last hop that is known.
 ///
-/// A proxy usually writes one of the two headers and passes the other on as the client sent it. If
-/// both are there and disagree nobody can tell which is the client's invention, so neither is
-/// believed and the proxy's own address stands.
+/// A proxy usually writes one of the two headers and forwards the other unchanged. If both are
+/// present and disagree, either could be forged. Both are then ignored, and the proxy's own address
+/// is used.
 public struct ForwardedAddress: ~Copyable {
     /// A longer chain of proxies isn't followed.
     public static let hopsMax = 16
@@ -96,9 +96,8 @@ public struct ForwardedAddress: ~Copyable {
         walk.isOpen = trusted.contains(node)
     }
 
-    /// Where the last element of `value` before `end` begins; nil where quotes don't pair up. A
-    /// comma between quotes is no separator, and quotes are counted from the left because that is
-    /// how they were written.
+    /// The start of the last element before `end`; nil if quotes are unbalanced. A quoted comma is
+    /// not a separator. Quotes are counted from the left, in the order they were written.
     private func elementStart(_ value: RawSpan, before end: Int) -> Int? {
         var start = 0
         var quoted = false
@@ -152,7 +151,7 @@ public struct ForwardedAddress: ~Copyable {
             guard isPort(value, close + 1..<range.upperBound),
                 let address = IPAddress(value, first + 1..<close)
             else { return nil }
-            // Brackets are for IPv6 only; an address with a colon in it is one.
+            // Only IPv6 addresses, which contain a colon, may have brackets.
             return (first + 1..<close).contains { value.byte($0) == UInt8(ascii: ":") }
                 ? address : nil
         }

@@ -3,13 +3,13 @@ internal import COpenSSL
 /// One HMAC-SHA256 key (RFC 2104), expanded once: the state of the hash after the inner and the
 /// outer pad.
 ///
-/// The construction is ours, the hash OpenSSL's. OpenSSL's own HMAC goes through its providers,
-/// which cost a node that merely idles 1.7 MB and each code several allocations
+/// We implement HMAC on top of OpenSSL's hash. OpenSSL's own HMAC uses its providers, which cost
+/// 1.7 MB even on an idle node, and several allocations per MAC
 /// (docs/decisions/0005-openssl-for-identity.md).
 @safe struct HMACKey: ~Copyable {
     private static let blockBytes = 64
 
-    /// Two of them: the inner one, then the outer one. On the heap, so that no move leaves a copy.
+    /// The inner state, then the outer. They are on the heap, so that a move leaves no copy.
     private let states: UnsafeMutablePointer<SHA256_CTX>
 
     init(_ key: RawSpan) {

@@ -64,7 +64,7 @@ public struct IPAddress: Hashable, Sendable, BitwiseCopyable {
         }
     }
 
-    /// What one subscriber of a provider holds: an IPv4 address, an IPv6 /64.
+    /// The addresses of one ISP customer: one IPv4 address, or an IPv6 /64.
     public var subscriber: IPAddress { isV4 ? self : IPAddress(high: high, low: 0) }
 }
 

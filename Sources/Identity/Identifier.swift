@@ -1,10 +1,9 @@
-/// 128 bits that name something for ever: a user (`sub`), a login (`sid`), a token (`jti`), an
-/// API key.
+/// A permanent 128-bit id of a user (`sub`), a login (`sid`), a token (`jti`) or an API key.
 ///
-/// Made of 16 random bytes the caller passes in, so it says nothing of when or in which order
-/// things were made. Written as 26 characters of lower-case Crockford base32: no case to lose in
-/// a URL or a database, no letters that look like digits, and all 26-character texts but those
-/// beginning with `8` or later decode, each to a different identifier.
+/// It consists of 16 random bytes from the caller, so it reveals no creation time or order. Its
+/// text is 26 characters of lower-case Crockford base32, which has no case to lose in a URL or a
+/// database, and no letters that look like digits. Every such text that begins with `0` to `7`
+/// decodes to a distinct identifier.
 public struct Identifier: Hashable, Sendable, BitwiseCopyable {
     public static let textCount = 26
 
@@ -16,8 +15,8 @@ public struct Identifier: Hashable, Sendable, BitwiseCopyable {
         self.low = low
     }
 
-    /// Reads the 26 characters at `range`, lower case only: one spelling, so that comparing texts
-    /// is comparing identifiers.
+    /// Reads the 26 characters at `range`. Only lower case is accepted, so that equal identifiers
+    /// have equal texts.
     public init?(_ text: RawSpan, _ range: Range<Int>) {
         guard range.count == Self.textCount else { return nil }
         var high: UInt64 = 0
@@ -48,8 +47,8 @@ public struct Identifier: Hashable, Sendable, BitwiseCopyable {
         return String(decoding: bytes, as: UTF8.self)
     }
 
-    /// The built-in `admin` and `default` have the same identifier on every node: nobody creates
-    /// them, so nobody could agree on a random one.
+    /// The built-in `admin` and `default` have fixed identifiers. They are never created, so nodes
+    /// could not agree on random ones.
     public static let admin = Identifier(high: 0, low: 1)
     public static let `default` = Identifier(high: 0, low: 2)
 

@@ -1,6 +1,6 @@
 internal import Wire
 
-/// What somebody asks for who makes an API key: `{"name":"siren","scopes":["write"],"write":["alerts/*"]}`.
+/// A request to create an API key: `{"name":"siren","scopes":["write"],"write":["alerts/*"]}`.
 public struct KeyRequest: Equatable, Sendable {
     public enum Fault: Error, Equatable, Sendable {
         case notAnObject
@@ -9,7 +9,7 @@ public struct KeyRequest: Equatable, Sendable {
         case name, scopes, expiry, topics
     }
 
-    /// Ten years: a key for longer is one without an end.
+    /// Ten years. For a longer lifetime, use a key without expiry.
     public static let daysMax: UInt64 = 3650
 
     public let name: [UInt8]

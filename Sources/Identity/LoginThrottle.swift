@@ -7,15 +7,15 @@
 /// - by *user*. It slows guesses at one user from many addresses. It fills faster than one address
 ///   may fail at one user, so no address can empty it alone.
 ///
-/// An address that has logged in as a user before is looked at by the first count only. So whatever
-/// others do, from wherever, people get in from where they were before; and behind a proxy that
-/// makes everybody one address, the guesses of one shut out only those who have never been there.
+/// Only the first count applies to an address from which the user has logged in before. So
+/// attackers elsewhere can't lock users out of their usual addresses. Behind a proxy that gives all
+/// clients one address, one client's guesses lock out only users who are new there.
 ///
-/// New accounts are counted apart, by address: each costs a hash and stays for ever.
+/// New accounts are counted separately, by address: each costs a hash and is permanent.
 ///
-/// A table that is full forgives (`BucketTable`), it never refuses.
+/// A full table forgets failures (`BucketTable`). It never causes a refusal.
 public struct LoginThrottle: ~Copyable {
-    /// How many failures may follow each other at once, and how long until one more.
+    /// The allowed burst of failures, and the interval after which one more is allowed.
     public struct Policy: Sendable, BitwiseCopyable {
         public struct Allowance: Sendable, BitwiseCopyable {
             let burst: UInt64
@@ -34,7 +34,7 @@ public struct LoginThrottle: ~Copyable {
         public var userFromAddress = Allowance(burst: 10, intervalS: 60)
         /// Room for an office behind one address.
         public var address = Allowance(burst: 30, intervalS: 6)
-        /// 4,320 guesses a day: a random secret of six digits holds four months on average.
+        /// 4,320 guesses a day: guessing six random digits takes four months on average.
         public var user = Allowance(burst: 50, intervalS: 20)
         /// Accounts that one address may create.
         public var creation = Allowance(burst: 20, intervalS: 5)
@@ -44,7 +44,7 @@ public struct LoginThrottle: ~Copyable {
         public init() {}
     }
 
-    /// Where somebody logged in is remembered this long after the last time.
+    /// How long a user's address is remembered after the last login from it.
     public static let knownLifetimeS: UInt64 = 30 * 86_400
 
     private let seed: SipKey
@@ -56,12 +56,12 @@ public struct LoginThrottle: ~Copyable {
     private var addresses: BucketTable
     private var users: BucketTable
     private var creators: BucketTable
-    /// Users and the addresses they logged in from: a debt that lasts until it is forgotten, so that
-    /// among eight the one seen longest ago gives way.
+    /// Users and the addresses they logged in from. A pair is known until its bucket refills, so a
+    /// full set of eight evicts the least recently seen pair.
     private var known: BucketTable
     private static let knownShape = BucketTable.Shape(
         intervalNs: knownLifetimeS * 1_000_000_000, burst: 1)
-    /// To push somebody out takes this many successful logins, each a hash.
+    /// Evicting a known pair takes this many successful logins, and each costs a hash.
     private static let knownPerBucket = 8
 
     /// Tables of `capacity` entries of 16 bytes, one of them larger; `seed` is random.
@@ -78,15 +78,15 @@ public struct LoginThrottle: ~Copyable {
         known = BucketTable(capacity: capacity * Self.knownPerBucket)
     }
 
-    /// Whose failures are counted together.
+    /// The bucket keys under which a failure is counted.
     private struct Keys {
         let user: UInt64
         let address: UInt64
         let pair: UInt64
     }
 
-    /// nil where `user` may be tried from `address`; else the seconds to wait, after which it may.
-    /// Asking costs nothing. `nowNs` is monotonic.
+    /// The seconds to wait before `address` may try `user`; nil if it may try now. The check spends
+    /// no allowance. `nowNs` is monotonic.
     public func waitS(_ user: UserName, from address: IPAddress, nowNs: UInt64) -> UInt64? {
         let keys = keys(user, address)
         var waitNs = pairs.look(keys.pair, pairShape, nowNs: nowNs).retryNs
@@ -105,8 +105,8 @@ public struct LoginThrottle: ~Copyable {
         _ = users.take(keys.user, userShape, nowNs: nowNs)
     }
 
-    /// The secret was right. It forgives no failure, so one's own secret buys no guesses at others,
-    /// and a pool that logs in all day buys none for its neighbours.
+    /// Records a successful login. Failures are not reset. Otherwise a client's own logins, or
+    /// those of a busy pool at the same address, would earn more guesses.
     public mutating func succeeded(_ user: UserName, from address: IPAddress, nowNs: UInt64) {
         let keys = keys(user, address)
         known.fill(keys.pair, nowNs: nowNs)

@@ -1,38 +1,37 @@
 import Invariant
 
-/// Logins from the question to the verdict: the decisions behind `POST /auth/{user}` and `AUTH`.
+/// Decides the outcome of logins, for `POST /auth/{user}` and `AUTH`.
 ///
-/// A state machine without clock, randomness or threads. `ask` gives the verdict at once where no
-/// password hash is needed: the caller has to wait, or the secret was confirmed a moment ago.
-/// Otherwise the question becomes an *attempt*. Everybody who asks with the same name and secret
-/// from the same address while it is pending shares it, so a pool that connects at once costs one
-/// hash and, with a wrong secret, one failure.
+/// A state machine without clock, randomness or threads. `ask` returns the verdict at once if no
+/// password hash is needed: the client is throttled, or the secret was confirmed recently.
+/// Otherwise the login becomes an *attempt*. Logins with the same name, secret and address share a
+/// pending attempt. So a pool that connects all at once costs one hash and at most one failure.
 ///
-/// One hash is made at a time. The throttle is asked when an attempt's turn comes, when all earlier
-/// failures are charged; so it counts exactly, without counting attempts that may yet succeed. A
-/// refused attempt is refused before its secret is compared with anything.
+/// One hash runs at a time. The throttle is checked when an attempt's turn comes, after all earlier
+/// failures are charged. So it counts exactly, and never counts attempts that may yet succeed. A
+/// throttled attempt is refused before its secret is compared.
 ///
-/// Addresses take turns: one that asks for a hundred hashes keeps nobody else waiting for more than
-/// one of them. Every other hash goes to those who are known, the first of all to users who logged in
-/// from the same address before. When all places are taken, a new attempt may displace one that
-/// matters less or comes from an address that has more (`makeRoom`). The first login under a new name makes the account; who asks for the name meanwhile
-/// waits, and is then checked against it.
+/// Addresses take turns: an address that needs a hundred hashes delays others by at most one. Every
+/// second hash goes to known users, first to those who logged in from the same address before. When
+/// the queue is full, a new attempt may displace one that has a lower priority or comes from an
+/// address with more attempts (`makeRoom`). The first login under a new name creates the account.
+/// Other logins under that name wait, and are then checked against it.
 ///
-/// Who changes their secret logs in with the present one first: an attempt with a `newSecret` goes on to
-/// a second hash and to the store once the first has confirmed it.
+/// Changing a secret starts as a login with the current one. Once the first hash confirms it, the
+/// attempt hashes its `newSecret` and stores the account.
 public struct Logins: ~Copyable {
     public struct Settings: Sendable {
         public var throttle = LoginThrottle.Policy.standard
         public var accountsMax = Users.accountsMaxDefault
-        /// Attempts that may be pending, with a secret each. The last waits for ten seconds or so.
+        /// The most pending attempts. Each holds a secret. The last waits about ten seconds.
         public var attemptsMax = 128
-        /// Of one address.
+        /// The most pending attempts from one address.
         public var attemptsOfAddressMax = 64
-        /// Everybody who waits for the verdict of an attempt.
+        /// The most clients that may wait for verdicts.
         public var askersMax = 16_384
         /// Confirmed secrets that are remembered.
         public var verifiedMax = 4096
-        /// Of a new account's hash, and of the one that is made for a name that nobody has.
+        /// The cost of a new account's hash, and of the dummy hash for an unknown name.
         public var cost = PasswordHash.Cost.standard
 
         public init() {}
@@ -43,7 +42,7 @@ public struct Logins: ~Copyable {
         case accepted(Identifier, UserName)
         /// The account has the new secret from now on.
         case changed(Identifier, UserName)
-        /// Somebody signs up, but another account has the name, or the e-mail address.
+        /// A sign-up failed, because another account has the name or the e-mail address.
         case nameTaken
         case emailTaken
         case wrongSecret
@@ -57,7 +56,7 @@ public struct Logins: ~Copyable {
         case full
     }
 
-    /// Where a login came from and what became of it.
+    /// The verdict for one waiting client.
     public struct Answer: Equatable, Sendable {
         public let asker: UInt64
         public let verdict: Verdict
@@ -68,9 +67,9 @@ public struct Logins: ~Copyable {
     /// A hash to be made on a worker; its end is reported with the attempt's number.
     public struct Hashing: Sendable {
         public enum Work: Sendable {
-            /// Then `compared`.
+            /// Report the result with `compared`.
             case compare(with: PasswordHash)
-            /// Then `derived`.
+            /// Report the result with `derived`.
             case derive(PasswordHash.Cost)
         }
 
@@ -79,7 +78,7 @@ public struct Logins: ~Copyable {
         public let work: Work
     }
 
-    /// Who goes first, the most important first.
+    /// The priority of an attempt, highest first.
     private enum Rank: Int, Comparable {
         /// The user has logged in from this address before.
         case atHome
@@ -89,7 +88,7 @@ public struct Logins: ~Copyable {
         static func < (left: Rank, right: Rank) -> Bool { left.rawValue < right.rawValue }
     }
 
-    /// Who signs up: an account that must not be there yet.
+    /// A sign-up. The account must not exist yet.
     public struct Newcomer: Equatable, Sendable {
         public let email: EMailAddress
 
@@ -99,7 +98,7 @@ public struct Logins: ~Copyable {
     private struct Attempt {
         enum Stage {
             case waiting
-            /// nil: there is no such account, and the comparison only takes as long as one.
+            /// nil: the account does not exist, and a dummy comparison takes the same time.
             case comparing(Account?)
             case deriving
             case storing(Account)
@@ -109,25 +108,25 @@ public struct Logins: ~Copyable {
         let name: UserName
         let address: IPAddress
         let onlyKnown: Bool
-        /// From this machine itself, which may create any number of accounts.
+        /// The client is on this machine, so it may create any number of accounts.
         let isLocal: Bool
         let rank: Rank
         let secret: SharedSecret
         let digest: Digest
         /// The secret that the account is to have from now on.
         let newSecret: SharedSecret?
-        /// nil: the first login under a name makes the account, and every other has to match it.
+        /// nil: the first login under a name creates the account, and later ones must match it.
         let newcomer: Newcomer?
-        /// The account whose secret was right, for an attempt that changes it.
+        /// When the secret is being changed: the account, once its current secret is confirmed.
         var confirmed: Account?
-        /// The smallest comes first.
+        /// The attempt with the lowest turn runs first.
         var turn: UInt64 = 0
         var stage = Stage.waiting
         var askers: Set<UInt64> = []
 
         var isWaiting: Bool { if case .waiting = stage { true } else { false } }
 
-        /// Whether the account of its name is being made.
+        /// Whether this attempt is creating its account.
         var creates: Bool {
             switch stage {
             case .deriving, .storing: newSecret == nil
@@ -145,33 +144,34 @@ public struct Logins: ~Copyable {
     private enum Judgement {
         case verdict(Verdict)
         case hash(Hashing.Work, Attempt.Stage)
-        /// The account is being made by somebody else.
+        /// Another attempt is creating the account.
         case wait
     }
 
     private let settings: Settings
     /// Secrets are compared as their HMACs under this key, in constant time whatever their lengths.
     private let key: HMACKey
-    /// The operator's. Nothing of it is stored and the throttle holds guessers, so it needs no scrypt.
+    /// The digest of the admin's secret. It needs no scrypt, because it is never stored and the
+    /// throttle limits guesses.
     private let admin: Digest?
-    /// What the secrets of names that nobody has are compared with.
+    /// The dummy hash that logins under unknown names are compared with.
     private let nobody: PasswordHash
     private var users: Users
     private var throttle: LoginThrottle
     private var verified: VerifiedSecrets
-    /// In the order in which they came.
+    /// In order of arrival.
     private var attempts: [Attempt] = []
     private var attemptOfAsker: [UInt64: UInt64] = [:]
     private var attemptCount: UInt64 = 0
-    /// Of the attempt that was hashed last.
+    /// The turn of the attempt that was hashed last.
     private var turn: UInt64 = 0
     private var isHashing = false
-    /// Whether the next hash goes by rank before it goes by turn. Every other does, so that neither
-    /// order can keep anybody waiting for ever.
+    /// Whether the next hash is chosen by rank first, rather than by turn. The two orders
+    /// alternate, so that no attempt starves.
     private var ranksFirst = true
     private var toHash: Hashing?
     private var toStore: [(attempt: UInt64, account: Account)] = []
-    /// Accounts that the admin has given another state, which is not in the store yet.
+    /// Accounts whose state the admin has changed, while that change is not yet stored.
     private var changing: Set<UserName> = []
     private var answers: [Answer] = []
 
@@ -204,7 +204,7 @@ public struct Logins: ~Copyable {
     /// Takes an account from the store: at start, or changed elsewhere.
     public mutating func adopt(_ account: Account) { users.adopt(account) }
 
-    /// Up to `limit` accounts, from a place on, for the admin.
+    /// Up to `limit` accounts from index `place` on, for the admin.
     public func accounts(from place: Int, limit: Int) -> ArraySlice<Account> {
         users.page(from: place, limit: limit)
     }
@@ -217,10 +217,10 @@ public struct Logins: ~Copyable {
         users.account(of: email)?.name ?? UserName(standingFor: email)
     }
 
-    /// The account as it is to be stored when the admin gives it another state; it holds once the store
-    /// has it and `adopt` was called. Then, or if the store refused it, comes `changeEnded`. nil: it is
-    /// being changed just now, so the admin has to ask again. A deleted account stays deleted, and its
-    /// secret is forgotten.
+    /// Begins a state change by the admin, and returns the account to store. The change applies
+    /// once it is stored and `adopt` is called. Call `changeEnded` after that, or if the store
+    /// refuses. nil: another change is in progress, so the admin must retry. A deleted account
+    /// stays deleted, and its secret is erased.
     public mutating func account(_ account: Account, becoming state: Account.State) -> Account? {
         guard !changing.contains(account.name) else { return nil }
         for attempt in attempts where attempt.name == account.name {
@@ -240,14 +240,16 @@ public struct Logins: ~Copyable {
     /// The store has the account that the admin changed, or has refused it.
     public mutating func changeEnded(_ name: UserName) { changing.remove(name) }
 
-    // MARK: The question
+    // MARK: Starting a login
 
-    /// Somebody gave a name and a secret. nil: `nextAnswer` will have the verdict, unless `forget`
-    /// comes first. `asker` is the caller's number for them and has one login at a time. With
-    /// `onlyKnown` a new name is refused, as a wrong secret is and after as long a time. `isLocal`:
-    /// the asker is on this machine and no proxy, and may create any number of accounts. With
-    /// `newSecret` the account gets that one, if `secret` is right. A `newcomer` wants an account of their
-    /// own, and no other.
+    /// Starts a login. If it returns nil, `nextAnswer` delivers the verdict later, unless `forget`
+    /// is called first.
+    /// - `asker` is the caller's number for the client, which has one login at a time.
+    /// - `onlyKnown` refuses a new name with the same verdict and delay as a wrong secret.
+    /// - `isLocal`: the client is on this machine and is not a proxy. It may create any number of
+    ///   accounts.
+    /// - `newSecret` replaces the account's secret, if `secret` is right.
+    /// - `newcomer` asks for a new account, never an existing one.
     public mutating func ask(
         _ name: UserName, _ secret: consuming Secret, from address: IPAddress, asker: UInt64,
         onlyKnown: Bool = false, isLocal: Bool = false, newSecret: SharedSecret? = nil,
@@ -283,9 +285,9 @@ public struct Logins: ~Copyable {
         return throttle.knows(name, from: address, nowNs: nowNs) ? .atHome : .knownUser
     }
 
-    /// Makes sure that there is a place for an attempt, whose address has `own` already. If all are
-    /// taken, the least important attempt gives way to a more important one. Failing that, the
-    /// address with the most attempts loses its newest to one that has fewer.
+    /// Makes room for an attempt whose address already has `own` attempts. If the queue is full, it
+    /// displaces an attempt of lower priority. Failing that, an address with fewer attempts
+    /// displaces the newest attempt of the address that has the most.
     private mutating func makeRoom(for attempt: Attempt, beside own: Int) -> Bool {
         let isOwnFull = own >= settings.attemptsOfAddressMax
         guard isOwnFull || attempts.count >= settings.attemptsMax else { return true }
@@ -323,34 +325,35 @@ public struct Logins: ~Copyable {
         }
         guard let index = index(of: number) else { return }
         attempts[index].askers.remove(asker)
-        // A hash that has begun is finished: what it says may be of use to the next.
+        // A running hash continues, because the next login may use its result.
         if case .waiting = attempts[index].stage, attempts[index].askers.isEmpty {
             attempts.remove(at: index)
         }
     }
 
-    // MARK: What there is to do
+    // MARK: Work for the caller
 
     /// A hash to be made now. There is one at a time.
     public mutating func nextToHash() -> Hashing? { toHash.take() }
 
-    /// An account to be written to the store, if that has none of its name; then `stored`.
+    /// The next account to store; call `stored` afterwards. A new account must not overwrite an
+    /// existing one of the same name.
     public mutating func nextToStore() -> (attempt: UInt64, account: Account)? {
         toStore.popLast()
     }
 
     public var hasAnswers: Bool { !answers.isEmpty }
 
-    /// A verdict that somebody waited for.
+    /// The next verdict for a waiting client.
     public mutating func nextAnswer() -> Answer? { answers.popLast() }
 
-    // MARK: What has been done
+    // MARK: Results from the caller
 
-    /// nil: the hash could not be made.
+    /// Reports the result of a comparison. `matches` is nil if hashing failed.
     public mutating func compared(_ number: UInt64, matches: Bool?, nowNs: UInt64) {
         hashEnded(number, nowNs: nowNs) { logins, attempt in
             guard case .comparing(let account) = attempt.stage, let matches else { return .busy }
-            // Not the account as it is now: the secret was changed, or the user shut out.
+            // The account changed during the hash: it has a new secret, or was locked.
             guard logins.users.account(named: attempt.name) == account else { return nil }
             guard matches, let account else {
                 logins.throttle.failed(attempt.name, from: attempt.address, nowNs: nowNs)
@@ -364,17 +367,17 @@ public struct Logins: ~Copyable {
         }
     }
 
-    /// The hash of a new account's secret is there; nil: it could not be made. `id` is random and
-    /// becomes the user's for ever.
+    /// Reports the hash of a new account's secret; nil if hashing failed. `id` is random and
+    /// becomes the user's permanent identifier.
     public mutating func derived(
         _ number: UInt64, _ password: PasswordHash?, id: Identifier, nowMs: UInt64, nowNs: UInt64
     ) {
         hashEnded(number, nowNs: nowNs) { logins, attempt in
-            // Nobody is there to own it.
+            // Without a waiting client, the account would have no owner.
             guard let password, !attempt.askers.isEmpty else { return .busy }
             if var account = attempt.confirmed {
                 attempt.confirmed = nil
-                // What is written here would undo what the admin has begun to write.
+                // This write would undo the admin's pending change.
                 guard !logins.changing.contains(attempt.name) else { return .busy }
                 guard logins.users.account(named: attempt.name) == account else { return nil }
                 account.password = password
@@ -395,7 +398,7 @@ public struct Logins: ~Copyable {
         }
     }
 
-    /// What became of an account that was handed out: it is safe in the store, or was refused.
+    /// Reports whether an account from `nextToStore` is now durable or was refused.
     public mutating func stored(_ number: UInt64, isStored: Bool, nowNs: UInt64) {
         guard let index = index(of: number), case .storing(let account) = attempts[index].stage
         else { return }
@@ -422,7 +425,7 @@ public struct Logins: ~Copyable {
 
     // MARK: Decisions
 
-    /// What is known of an attempt now. The throttle comes before every comparison.
+    /// Decides an attempt's next step. The throttle is checked before any comparison.
     private mutating func judge(_ attempt: inout Attempt, nowNs: UInt64) -> Judgement {
         let (name, address) = (attempt.name, attempt.address)
         if let seconds = throttle.waitS(name, from: address, nowNs: nowNs) {
@@ -435,7 +438,7 @@ public struct Logins: ~Copyable {
             if users.account(of: newcomer.email) != nil { return .verdict(.emailTaken) }
         }
         if name == .admin || name == .default {
-            // Their secrets are not in the store.
+            // The secrets of built-in users are not in the store.
             if attempt.newSecret != nil { return .verdict(.notAllowed) }
             guard name == .admin, let admin, attempt.digest == admin else {
                 throttle.failed(name, from: address, nowNs: nowNs)
@@ -492,7 +495,7 @@ public struct Logins: ~Copyable {
             case .verdict(let verdict): settle(index, verdict)
             case .hash(let work, let stage) where !isHashing:
                 isHashing = true
-                // A hash that was given by rank doesn't end the turn of those who wait.
+                // A hash chosen by rank does not advance the turn, so waiting attempts keep theirs.
                 if !byRank { turn = max(turn, attempt.turn) }
                 ranksFirst.toggle()
                 var secret = attempt.secret
@@ -531,7 +534,7 @@ public struct Logins: ~Copyable {
         review(nowNs: nowNs)
     }
 
-    /// Everybody who shares the attempt gets the verdict; an account is made by one of them.
+    /// Gives the verdict to all clients of the attempt. Only one counts as an account's creator.
     private mutating func settle(_ index: Int, _ verdict: Verdict) {
         let attempt = attempts.remove(at: index)
         var verdict = verdict

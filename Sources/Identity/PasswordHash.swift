@@ -9,7 +9,7 @@ func startCryptography() {
         "OpenSSL can't start")
 }
 
-/// What is kept of a password: scrypt's parameters (RFC 7914), the salt and what it derived.
+/// A stored password: scrypt's parameters (RFC 7914), the salt and the derived hash.
 ///
 /// Written as `$scrypt$ln=15,r=8,p=1$salt$hash` in unpadded base64. A derivation takes tens of
 /// milliseconds and 32 MiB, so `derive` and `matches` are called on a worker thread, as many at a
@@ -24,7 +24,7 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         /// Interactive logins: 32 MiB.
         public static let standard = Cost(logN: 15, r: 8, p: 1)!
 
-        /// What `128 * N * r` may come to: a stored hash can't make us ask for more.
+        /// The limit on `128 * N * r`, so that a stored hash can't make us allocate more.
         public static let memoryBytesMax = 32 << 20
         public static let pMax = 4
 
@@ -39,7 +39,7 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         }
     }
 
-    /// The library could not: in practice, memory for the derivation was refused.
+    /// OpenSSL failed. In practice, it could not allocate memory for the derivation.
     public struct Failure: Error, Equatable {}
 
     public static let saltBytes = 16
@@ -67,7 +67,7 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         return derived == self.derived
     }
 
-    /// A hash that no secret matches, of 32 random bytes: comparing with it takes as long as with any.
+    /// A hash of 32 random bytes that no secret matches. A comparison takes the normal time.
     init(unmatchable random: RawSpan, cost: Cost) {
         var salt = InlineArray<16, UInt8>(repeating: 0)
         for index in 0..<Self.saltBytes { salt[index] = random.byte(index) }

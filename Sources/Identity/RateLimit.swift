@@ -5,7 +5,7 @@ public struct RateLimit: Equatable, Sendable, BitwiseCopyable {
     public let periodS: UInt64
     public let burst: UInt64
 
-    /// More than this is no limit, and keeps every product below in 64 bits.
+    /// A higher count would be no real limit. The bound keeps all products below within 64 bits.
     public static let countMax: UInt64 = 1_000_000
 
     /// 100 a minute, 10 at once.
@@ -30,11 +30,11 @@ public struct RateLimit: Equatable, Sendable, BitwiseCopyable {
 /// Who a rate is counted for.
 public enum RateSubject: Sendable, BitwiseCopyable {
     case user(Identifier)
-    /// Nobody: by address, an IPv6 one by its /64, which is what one subscriber has.
+    /// An anonymous client, counted by address. IPv6 counts by /64, which one ISP customer has.
     case address(IPAddress)
 }
 
-/// What one request may do, and the numbers for its `RateLimit-*` headers.
+/// Whether a request is allowed, and the numbers for its `RateLimit-*` headers.
 public struct RateVerdict: Equatable, Sendable, BitwiseCopyable {
     public let allowed: Bool
     /// `RateLimit-Limit`: what a full bucket holds.
@@ -43,18 +43,18 @@ public struct RateVerdict: Equatable, Sendable, BitwiseCopyable {
     public let remaining: UInt64
     /// `RateLimit-Reset`: seconds until the bucket is full.
     public let resetS: UInt64
-    /// `Retry-After`: seconds until one more is allowed; zero where this one was.
+    /// `Retry-After`: seconds until the next request is allowed; zero if this one was allowed.
     public let retryAfterS: UInt64
 }
 
-/// Token buckets, one a principal.
+/// One token bucket per principal.
 public struct RateBuckets: ~Copyable {
     private var table: BucketTable
     private let seed: SipKey
     private let shape: BucketTable.Shape
 
-    /// `capacity` buckets of 16 bytes; `seed` is random. Past it the one that would recover first
-    /// is forgiven.
+    /// `capacity` buckets of 16 bytes; `seed` is random. A full table evicts the bucket that would
+    /// refill first.
     public init(_ limit: RateLimit, capacity: Int, seed: SipKey) {
         table = BucketTable(capacity: capacity)
         self.seed = seed
@@ -95,5 +95,5 @@ public struct RateBuckets: ~Copyable {
     }
 }
 
-/// Rounded up: who waits that long is let in.
+/// Rounds up, so that a client that waits this long is admitted.
 func wholeSeconds(_ ns: UInt64) -> UInt64 { (ns + 999_999_999) / 1_000_000_000 }

@@ -38,7 +38,7 @@ internal import COpenSSL
     }
 }
 
-/// A secret that several hold, gone with the last of them.
+/// A secret with shared ownership. It is freed with its last reference.
 public final class SharedSecret: Sendable {
     public let secret: Secret
 

@@ -1,6 +1,6 @@
 internal import Wire
 
-/// What somebody sends who signs up, or logs in with an e-mail address.
+/// The body of a sign-up, or of a login with an e-mail address.
 public struct SignupRequest: Sendable {
     public enum Fault: Error, Equatable, Sendable {
         case notAnObject
@@ -8,7 +8,7 @@ public struct SignupRequest: Sendable {
         case email, username, password
     }
 
-    /// Of a new password. Those who log in may have a shorter one, from `POST /auth/{user}`.
+    /// Applies to new passwords. A login may use a shorter one, set by `POST /auth/{user}`.
     public static let passwordCharactersMin = 8
 
     public let email: EMailAddress?
@@ -30,7 +30,7 @@ public struct SignupRequest: Sendable {
         self.password = password
     }
 
-    /// `{"email":…,"password":…}`, or with `username` for who has signed up without an address.
+    /// `{"email":…,"password":…}`. An account without an address uses `username` instead.
     public init(loggingIn body: [UInt8]) throws(Fault) {
         let object = try Self.object(body)
         if object.has("email") {

@@ -36,7 +36,7 @@ struct SipHash {
         v0 ^= word
     }
 
-    /// The last word is the one that carries the length, in whatever form the caller has it.
+    /// `last` must encode the length of the input, in a form that the caller chooses.
     consuming func finish(_ last: UInt64) -> UInt64 {
         mix(last)
         v2 ^= 0xff

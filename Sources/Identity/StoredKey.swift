@@ -1,19 +1,19 @@
 import Invariant
 internal import Wire
 
-/// An API key as the store has it: all about it but the key itself, of which only the digest is kept.
+/// A stored API key: its metadata and its digest. The key itself is not stored.
 ///
 ///     {"id":"…","user":"…","owner":"alice","name":"siren","prefix":"ntl_Zm9vYmFy","hash":"…",
 ///      "scopes":["write"],"write":["alerts/*"],"created_at":1795236826592}
 public struct StoredKey: Equatable, Sendable {
-    /// What `init(encoded:)` looks at, at most. Two full lists of topics come to less.
+    /// The longest input of `init(encoded:)`. Two full topic lists need less.
     public static let encodedBytesMax = 1 << 20
-    /// All topics of one key together: every key's lists are held in memory.
+    /// The total size of one key's topics. The lists of all keys are kept in memory.
     public static let topicBytesMax = 8192
     public static let nameCharactersMax = 100
 
     public let id: Identifier
-    /// Whom the key speaks for, and the name that their records show.
+    /// The user that the key acts as, and the owner name shown in that user's records.
     public let user: Identifier
     public let owner: UserName
     /// What the user calls the key: any text.
@@ -22,10 +22,10 @@ public struct StoredKey: Equatable, Sendable {
     public let prefix: [UInt8]
     public let digest: Digest
     public let scopes: Scopes
-    /// nil, both: the key has no lists of topics.
+    /// If `read` and `write` are both nil, the key has no topic lists.
     public let read: TopicList?
     public let write: TopicList?
-    /// 0: it has no end.
+    /// 0: the key never expires.
     public let expiresAtMs: UInt64
     public let createdAtMs: UInt64
     /// To the minute; 0: never.
@@ -51,7 +51,7 @@ public struct StoredKey: Equatable, Sendable {
         self.createdAtMs = createdAtMs
     }
 
-    /// Whether the topics open tables. Only the admin can give such keys.
+    /// Whether the topics grant access to tables. Only the admin can create such keys.
     public var opensTopics: Bool { user == .admin }
 
     public func isInForce(atMs nowMs: UInt64) -> Bool { expiresAtMs == 0 || nowMs < expiresAtMs }
@@ -76,7 +76,7 @@ public struct StoredKey: Equatable, Sendable {
         return output
     }
 
-    /// What its user sees of it. With `secret` the key itself, which is shown once.
+    /// The JSON shown to the key's user. `secret` adds the key itself, which is shown only once.
     public func shown(secret: [UInt8]? = nil) -> [UInt8] {
         var output: [UInt8] = []
         output.append(ascii: #"{"id":""#)
@@ -142,8 +142,8 @@ public struct StoredKey: Equatable, Sendable {
         }
     }
 
-    /// Reads a key; nil where it is not whole, or has a member that this version doesn't know: it might
-    /// narrow what the key may do.
+    /// Reads a key. Returns nil if it is incomplete or has a member unknown to this version,
+    /// because that member might restrict the key.
     public init?(encoded: [UInt8]) {
         let known = [
             "id", "user", "owner", "hash", "name", "key_prefix", "scopes", "read", "write",
@@ -179,7 +179,7 @@ public struct StoredKey: Equatable, Sendable {
 }
 
 extension Scopes {
-    /// A JSON array of names; nil for any other value, and for a scope that there is not.
+    /// Reads a JSON array of scope names; nil for any other value or an unknown scope.
     public init?(list: [UInt8]) {
         guard let words = JSONObject.array(list) else { return nil }
         self = []

@@ -1,6 +1,6 @@
 /// Bounds and the shape that signing and verifying share (RFC 7515 compact form, HS256).
 public enum Token {
-    /// Ours are under 400 bytes (a name of 64); what is longer than this isn't looked at.
+    /// Longer tokens are refused unread. Ours are under 400 bytes, even with a 64-byte name.
     public static let bytesMax = 2048
 
     /// RFC 7518 section 3.2: an HS256 key has at least as many bits as its hash.
@@ -47,7 +47,7 @@ public struct TokenSigner: ~Copyable {
         return sign(payload)
     }
 
-    /// A token such as an application's backend makes.
+    /// Signs an application token, as a backend would.
     public func sign(_ claims: ApplicationClaims.Made) -> [UInt8] { sign(claims.payload) }
 
     private func sign(_ payload: [UInt8]) -> [UInt8] {
@@ -66,14 +66,14 @@ public struct TokenSigner: ~Copyable {
 
 /// Decides whether a token is one we issued, still in force and meant for this use.
 ///
-/// The signature is judged before a byte of the claims is read, so that a stranger reaches little
-/// code. Whether the login was revoked is the store's knowledge and asked after this.
+/// The signature is checked before the claims are parsed, so that a forged token reaches little
+/// code. The caller checks afterwards whether the login was revoked.
 public struct TokenVerifier: ~Copyable {
     private let key: HMACKey
     private let formerKey: HMACKey?
 
-    /// nil where a key is shorter than `Token.keyBytesMin`. `formerKey` is accepted beside the new one
-    /// while people change over.
+    /// nil if a key is shorter than `Token.keyBytesMin`. `formerKey` is also accepted, to allow
+    /// rotation.
     public init?(key: RawSpan, formerKey: [UInt8]? = nil) {
         guard key.byteCount >= Token.keyBytesMin,
             (formerKey?.count ?? Token.keyBytesMin) >= Token.keyBytesMin
@@ -111,7 +111,7 @@ public struct TokenVerifier: ~Copyable {
         return .valid(claims)
     }
 
-    /// Where the three parts of a compact token lie.
+    /// The ranges of the three parts of a compact token.
     struct Parts {
         let header: Range<Int>
         let payload: Range<Int>

@@ -1,20 +1,20 @@
 internal import Glibc
 import Invariant
 
-/// Who a verified credential speaks for, in the few words that a request needs.
+/// The identity and rights of a verified credential, in the compact form that a request needs.
 public struct Principal: Equatable, Sendable, BitwiseCopyable {
     /// The user's `sub`.
     public var user: Identifier
-    /// The login a token came from (`sid`); of an API key, the key's own identifier.
+    /// The token's login (`sid`), or an API key's own identifier.
     public var login: Identifier
-    /// The token's `jti`; of an API key, the key's own identifier.
+    /// The token's `jti`, or an API key's own identifier.
     public var credential: Identifier
-    /// `UInt64.max` for an API key without an end.
+    /// `UInt64.max` for an API key that never expires.
     public var expiresAtS: UInt64
     /// The keyspace's number for the user, so that an owner check compares two integers.
     public var owner: UInt32
     public var scopes: Scopes
-    /// Whether the credential's topics open tables, or only narrow what the user may do.
+    /// Whether the credential's topics grant access to tables, or only restrict the user's rights.
     public var opensTopics: Bool
     /// The keyspace's number for the credential's list of topics; 0: it has none.
     public var topics: UInt32
@@ -40,13 +40,13 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     }
 }
 
-/// One shard's memory of credentials that verified, so that a request costs a hash and a
-/// comparison instead of an HMAC.
+/// One shard's cache of verified credentials, so that a request costs a hash and a comparison
+/// instead of an HMAC.
 ///
-/// Fixed memory: sets of four slots, each with the whole credential in it. A hit is a comparison of
-/// every byte, never of a hash alone, so no collision lets anybody in. The hash only chooses the set
-/// and is seeded. Only what verified is remembered: an attacker's guesses displace nothing. When a
-/// set is full the slot not asked for since the hand last passed goes (CLOCK).
+/// Memory is fixed: sets of four slots, and each slot holds a whole credential. A hit compares
+/// every byte, so a hash collision grants no access. The seeded hash only chooses the set. Only
+/// verified credentials are cached, so an attacker's guesses evict nothing. A full set evicts by
+/// the CLOCK algorithm.
 @safe public struct TokenCache: ~Copyable {
     /// Anything shorter can't be a token or a key of ours; the hash reads the last 16 bytes.
     public static let tokenBytesMin = 32
@@ -57,8 +57,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     private static let tokenOffset = 80
     private static let ways = 4
 
-    /// What was in force when a verification began. A revocation in between makes it stale, so
-    /// that an answer that was on its way can't bring a revoked token back.
+    /// The revocation count at the start of a verification. A later revocation makes the ticket
+    /// stale, so that a result in flight can't put a revoked token back into the cache.
     public struct Ticket: Sendable, BitwiseCopyable {
         fileprivate let revocations: UInt64
     }
@@ -69,7 +69,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     private let slots: UnsafeMutableRawPointer
     /// Per slot the hash with its lowest bit set, or zero for a free slot.
     private let tags: UnsafeMutablePointer<UInt64>
-    /// Per set: bits 0-3 say which slots were asked for, bits 4-5 are the hand.
+    /// Per set: bits 0-3 mark the recently used slots, and bits 4-5 are the CLOCK hand.
     private let clocks: UnsafeMutablePointer<UInt8>
     private let setMask: Int
     private let seed: SipKey
@@ -77,8 +77,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
 
     public private(set) var count = 0
 
-    /// Room for at least `capacity` credentials, rounded up to a power of two: 89 bytes and the longest
-    /// token each, which the system provides as they are first used. `seed` is random.
+    /// Room for at least `capacity` credentials, rounded up to a power of two. Each takes 89 bytes
+    /// plus `tokenBytesMax`, and the memory becomes resident on first use. `seed` is random.
     public init(capacity: Int, tokenBytesMax: Int = ownTokenBytesMax, seed: SipKey) {
         self.tokenBytesMax = tokenBytesMax
         slotBytes = (tokenBytesMax + Self.tokenOffset + 7) / 8 * 8
@@ -129,7 +129,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         return nil
     }
 
-    /// Remembers a credential that verified, was asked for with `ticket`, and isn't revoked.
+    /// Caches a verified credential, unless there was a revocation since `ticket` was taken.
     public mutating func remember(
         _ credential: RawSpan, as principal: Principal, asOf ticket: Ticket, nowS: UInt64
     ) {
@@ -158,7 +158,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         revoke { $0.credential == credential }
     }
 
-    /// Forgets everything of a user who was shut out or whose secret changed.
+    /// Forgets all credentials of a user who was locked out or whose secret changed.
     public mutating func revoke(user: Identifier) { revoke { $0.user == user } }
 
     /// Forgets everything, as when the signing key changes.
@@ -184,8 +184,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         count -= 1
     }
 
-    /// A credential ends in bits its holder can't choose (a signature, or the key itself), so its
-    /// last 16 bytes are enough to spread on.
+    /// Hashing the last 16 bytes is enough, because a credential ends in bits that its holder can't
+    /// choose (a signature, or the key itself).
     @inline(__always)
     private func place(_ credential: RawSpan) -> (set: Int, tag: UInt64)? {
         let length = credential.byteCount
@@ -201,8 +201,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         return (Int(truncatingIfNeeded: hash >> 32) & setMask, hash | 1)
     }
 
-    /// Whether the slot holds exactly these bytes. Reads all of them whatever it finds, so its time
-    /// says nothing of a remembered token.
+    /// Whether the slot holds exactly these bytes. It always reads all of them, so timing reveals
+    /// nothing about a cached token.
     @inline(__always)
     private func isSame(_ credential: RawSpan, _ slot: Int) -> Bool {
         let base = unsafe slots + slot * slotBytes
@@ -228,8 +228,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         }
     }
 
-    /// The way of `set` to write to: the same credential's, a free one, an expired one, or the one
-    /// that the hand finds unasked for.
+    /// Chooses the way of `set` to write: one with the same credential, a free one, an expired one,
+    /// or the one that CLOCK evicts.
     private mutating func room(
         in set: Int, for credential: RawSpan, tag: UInt64, nowS: UInt64
     ) -> Int {

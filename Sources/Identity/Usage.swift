@@ -1,4 +1,4 @@
-/// What somebody has done with `/v1` in some time.
+/// One user's use of `/v1` during a period.
 public struct UsageCounts: Equatable, Sendable, BitwiseCopyable {
     /// Reads and lists, writes, and deletions that were carried out.
     public var reads: UInt64
@@ -6,7 +6,7 @@ public struct UsageCounts: Equatable, Sendable, BitwiseCopyable {
     public var deletes: UInt64
     /// Requests that were answered with an error, or with nothing found.
     public var failures: UInt64
-    /// Of values, written and read.
+    /// Bytes of values written and read.
     public var bytesIn: UInt64
     public var bytesOut: UInt64
 
@@ -71,8 +71,8 @@ public struct UsageCounts: Equatable, Sendable, BitwiseCopyable {
     }
 }
 
-/// One user's counts, hour by hour for two days and day by day for three months. What is older is only in
-/// the sum. So a history has a bound, whatever its user does.
+/// One user's counts: hourly for two days and daily for three months. Older counts remain only in
+/// the total, so the size of a history is bounded.
 ///
 ///     {"total":[4,2,0,1,200,400],"hours":[[499307,4,2,0,1,200,400]],"days":[[20804,4,2,0,1,200,400]]}
 public struct UsageHistory: Equatable, Sendable {

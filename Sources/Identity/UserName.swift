@@ -1,9 +1,9 @@
 /// A user's name: 1 to 64 of `A-Za-z0-9._-`, beginning with a letter or a digit.
 ///
-/// The set is the one of table names, so a name goes unescaped through URLs, JSON, RESP, log
-/// lines and file names; no leading `.`, `_` or `-`, so that it is never a hidden file, one of our
-/// reserved names or an option. Case matters: `Alice` is not `alice`. Kept inline, padded with
-/// zeros, so that names cost no allocation and compare by words.
+/// Table names use the same characters. A name needs no escaping in URLs, JSON, RESP, log lines and
+/// file names. It can't begin with `.`, `_` or `-`, so it is never a hidden file, a reserved name
+/// or an option. Case matters: `Alice` is not `alice`. Names are stored inline and padded with
+/// zeros, so they need no allocation and compare word by word.
 public struct UserName: Hashable, Sendable, BitwiseCopyable {
     public static let bytesMax = 64
 
@@ -32,8 +32,8 @@ public struct UserName: Hashable, Sendable, BitwiseCopyable {
 
     public init?(_ text: String) { self.init(unsafe Array(text.utf8).span.bytes) }
 
-    /// Stands for an e-mail address that no account has. Nobody can have this name, because it begins with
-    /// an underscore; so a login with such an address is refused, counted and throttled like any other.
+    /// A placeholder name for an unknown e-mail address. No account can have it, because it begins
+    /// with an underscore. So such a login is refused, counted and throttled like any other.
     public init(standingFor email: EMailAddress) {
         words = InlineArray(repeating: 0)
         length = 0
@@ -77,8 +77,8 @@ public struct UserName: Hashable, Sendable, BitwiseCopyable {
         return hasher.finish(UInt64(length))
     }
 
-    /// Known to every node without being created: the operator, and RESP clients without AUTH. Were
-    /// they free, the first visitor could take them and own what others wrote.
+    /// The built-in users of every node: the operator, and RESP clients without AUTH. The names are
+    /// reserved, or the first visitor could take them and own records that others wrote.
     public static let admin = UserName("admin")!
     public static let `default` = UserName("default")!
 }

@@ -3,7 +3,7 @@ public struct Account: Equatable, Sendable {
     /// The `sub` of every token of this user, for ever.
     public let id: Identifier
     public let name: UserName
-    /// Of those who signed up with one.
+    /// Set if the user signed up with an e-mail address.
     public var email: EMailAddress?
     public var password: PasswordHash
     public var state: State
@@ -11,9 +11,9 @@ public struct Account: Equatable, Sendable {
 
     public enum State: Sendable, BitwiseCopyable, CaseIterable {
         case active
-        /// Refused with the right secret, too.
+        /// Logins are refused, even with the right secret.
         case inactive
-        /// The same for ever: nobody else gets the name, because its records still show it.
+        /// Permanently inactive. The name is never reused, because its records still show it.
         case deleted
 
         public var word: StaticString {
@@ -55,8 +55,8 @@ public struct Users: ~Copyable {
     /// Whether there is room for one more account beside those that are being made.
     func hasRoom(beside underWay: Int) -> Bool { accounts.count + underWay < accountsMax }
 
-    /// Takes an account from the store: at start, just made, or changed. It is taken even past the
-    /// bound, which holds for new names only.
+    /// Adds or updates an account from the store. It ignores `accountsMax`, which limits only the
+    /// creation of accounts.
     public mutating func adopt(_ account: Account) {
         let index = indexByName[account.name] ?? UInt32(accounts.count)
         if Int(index) < accounts.count {
@@ -69,7 +69,7 @@ public struct Users: ~Copyable {
         if let email = account.email { indexByEMail[email] = index }
     }
 
-    /// Up to `limit` accounts in the order in which they became known, from a place on.
+    /// Up to `limit` accounts from index `place` on, in the order they were added.
     public func page(from place: Int, limit: Int) -> ArraySlice<Account> {
         accounts.dropFirst(max(0, place)).prefix(limit)
     }

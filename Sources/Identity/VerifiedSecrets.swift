@@ -6,7 +6,7 @@
 /// account has another secret it matches nothing. Only right secrets are kept, so guesses displace
 /// nothing. A client that makes thousands of accounts can displace the others, at a hash for each.
 struct VerifiedSecrets: ~Copyable {
-    /// From the hash that confirmed it, whatever it is used for meanwhile.
+    /// Counts from the hash that confirmed the secret. Using the entry does not extend it.
     static let lifetimeNs: UInt64 = 300 * 1_000_000_000
     private static let ways = 8
 

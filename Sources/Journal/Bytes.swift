@@ -1,6 +1,6 @@
 import CJournal
 
-/// Numbers in files are little-endian and stand anywhere.
+/// Numbers in files are little-endian and unaligned.
 extension UnsafeMutableRawPointer {
     @inline(__always)
     func put<T: FixedWidthInteger & BitwiseCopyable>(_ value: T, at offset: Int) {
@@ -26,7 +26,7 @@ extension UnsafeRawPointer {
     }
 }
 
-/// CRC-32C, begun anew or gone on with.
+/// Starts or continues a CRC-32C.
 @inline(__always)
 func checksum(_ crc: UInt32, _ start: UnsafeRawPointer, _ count: Int) -> UInt32 {
     unsafe nt_crc32c(crc, start, count)
@@ -44,7 +44,7 @@ func checksum(_ crc: UInt32 = 0, of bytes: [UInt8], _ count: Int) -> UInt32 {
 @inline(__always)
 func aligned(_ bytes: Int) -> Int { (bytes + 7) & ~7 }
 
-/// Memory that is used again and again, and grows to the most that was needed.
+/// A reusable buffer that grows to the largest size requested.
 @safe
 struct Scratch: ~Copyable {
     private(set) var base: UnsafeMutableRawPointer
@@ -65,7 +65,7 @@ struct Scratch: ~Copyable {
         unsafe base = .allocate(byteCount: capacity, alignment: 16)
     }
 
-    /// Gives back what is beyond `bytes`.
+    /// Shrinks the buffer to at most `bytes`.
     mutating func keep(_ bytes: Int) {
         guard capacity > bytes else { return }
         unsafe base.deallocate()
@@ -90,7 +90,7 @@ struct ByteMaker {
         for place in 0..<text.utf8CodeUnitCount { bytes.append(unsafe text.utf8Start[place]) }
     }
 
-    /// The checksum of everything so far.
+    /// Appends the checksum of all bytes so far.
     mutating func seal() {
         put(checksum(of: bytes, bytes.count))
     }

@@ -1,13 +1,13 @@
 import Keyspace
 
-/// Everything a directory says when each of its bytes is looked at, good or bad.
+/// The result of checking every byte of a data directory.
 public struct CheckReport: Sendable {
     public var node: NodeID?
-    /// What stands in the way of a start, and where.
+    /// The damage that prevents startup, with its locations.
     public var damage: [Damage] = []
-    /// What a start would cut off, and say so.
+    /// The torn log tails that startup would cut off and report.
     public var cuts: [Cut] = []
-    /// Files nothing refers to; a start removes them.
+    /// Unreferenced files. Startup removes them.
     public var leftovers: [String] = []
     public var snapshotRecords: UInt64 = 0
     public var snapshotTombstones: UInt64 = 0
@@ -23,17 +23,17 @@ public struct Salvage: Sendable {
     public private(set) var report = CheckReport()
     private let recovery: Recovery
     private var verdicts: [[LogSource.Verdict]] = []
-    /// Blocks of the snapshot that are what was written.
+    /// The intact blocks of the snapshot.
     private var blocks: [SnapshotFooter.Block] = []
 
-    /// Looks at everything. Throws only where the disk itself refuses.
+    /// Checks all files. Throws only on an I/O error.
     public init(_ disk: any Disk) throws(DiskFailure) {
         var damage: [Damage] = []
         var contents = Contents()
         var found: Recovery?
         do throws(JournalFailure) {
             contents = try Contents.list(disk)
-            // What a start would say comes first.
+            // Report first the error that startup would report.
             found = try Recovery.open(disk)
         } catch { try Salvage.note(error, &damage) }
         var snapshot = found?.snapshot
@@ -60,7 +60,7 @@ public struct Salvage: Sendable {
                 found = try Recovery(
                     likely, snapshot, contents, isGuessed: manifest == nil)
             } catch {
-                // The snapshot and the manifest don't belong together: the logs are believed.
+                // The snapshot and the manifest don't belong together: trust the logs.
                 snapshot = nil
                 found = try? Recovery(likely, nil, contents, isGuessed: manifest == nil)
             }
@@ -125,9 +125,9 @@ public struct Salvage: Sendable {
         }
     }
 
-    // MARK: Where heads or feet are missing
+    // MARK: Missing headers and footers
 
-    /// A snapshot without its footer: the blocks that follow each other from its beginning.
+    /// Reads a snapshot that has no footer by scanning its blocks from the start.
     private static func scan(_ disk: any Disk) throws(DiskFailure) -> SnapshotSource? {
         let file = try disk.open(FileNames.snapshot, forWriting: false)
         defer { disk.close(file) }
@@ -147,7 +147,7 @@ public struct Salvage: Sendable {
         return SnapshotSource(header: header, footer: footer, bytes: size)
     }
 
-    /// What a lost manifest must have said, from the segments that are there.
+    /// Reconstructs a lost manifest from the existing segments.
     private static func manifest(
         _ disk: any Disk, _ contents: Contents, _ snapshot: SnapshotSource?
     ) throws(DiskFailure) -> Manifest {
@@ -178,9 +178,9 @@ public struct Salvage: Sendable {
 
     // MARK: Repair
 
-    /// Writes what can be read into an empty directory: the sound blocks of the snapshot, and
-    /// each log up to the first damage in it. A node starts there without complaint; what it
-    /// lacks is what `report` names.
+    /// Writes what can be read into an empty directory: the sound blocks of the snapshot, and each
+    /// log up to the first damage in it. A node starts there without complaint; `report` lists the
+    /// missing data.
     public func write(from disk: any Disk, into other: any Disk) throws(DiskFailure) {
         guard let manifest = recovery.manifest else { return }
         try other.makeDirectory(FileNames.logs)
@@ -234,7 +234,7 @@ public struct Salvage: Sendable {
         }
     }
 
-    /// The snapshot with only its sound blocks, and a footer that asks for no more than is there.
+    /// Copies the snapshot's intact blocks, with a footer that refers only to data that exists.
     private func rewrite(
         _ disk: any Disk, _ snapshot: SnapshotSource, into other: any Disk
     ) throws(DiskFailure) {
@@ -264,7 +264,7 @@ public struct Salvage: Sendable {
 }
 
 extension SnapshotFooter.Block {
-    /// What a block's own head says of it; nil when it is none.
+    /// Parses a block's header; nil if it is invalid.
     init?(_ head: [UInt8], at offset: Int) {
         var taker = ByteTaker(head)
         guard taker.take(UInt32.self) == SnapshotBlock.magic,

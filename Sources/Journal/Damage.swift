@@ -1,6 +1,6 @@
-/// Bytes that are not what they must be and that no power cut explains: the start is refused.
+/// Corruption that a power cut cannot explain. The node refuses to start.
 public struct Damage: Error, Hashable, Sendable, CustomStringConvertible {
-    /// Below the node's directory.
+    /// Relative to the node's directory.
     public var file: String
     public var offset: Int
     /// What was found, as the end of a sentence.
@@ -36,25 +36,25 @@ public enum JournalFailure: Error, Hashable, Sendable, CustomStringConvertible {
     }
 }
 
-/// Calls of the disk, where damage may be found too.
+/// Runs disk calls and wraps their failure in a `JournalFailure`.
 func asking<Answer>(
     _ calls: () throws(DiskFailure) -> Answer
 ) throws(JournalFailure) -> Answer {
     do throws(DiskFailure) { return try calls() } catch { throw .disk(error) }
 }
 
-/// Reads of bytes in memory, where the disk may fail too.
+/// Runs a parser and wraps its `Damage` in a `JournalFailure`.
 func judging<Answer>(
     _ reading: () throws(Damage) -> Answer
 ) throws(JournalFailure) -> Answer {
     do throws(Damage) { return try reading() } catch { throw .damage(error) }
 }
 
-/// A log's end that a power cut or a kill tore, and that was cut off.
+/// A log tail that was torn by a power cut or a kill, and has been cut off.
 public struct Cut: Hashable, Sendable, CustomStringConvertible {
     public var file: String
     public var offset: Int
-    /// How many bytes that were not zero were given up, to the last of them.
+    /// The number of bytes discarded, up to the last nonzero one.
     public var bytes: Int
 
     public var description: String {

@@ -5,7 +5,7 @@ public struct DiskFile: Hashable, Sendable, BitwiseCopyable {
     public init(_ number: Int32) { self.number = number }
 }
 
-/// The disk refused: which call, on what, and errno.
+/// A failed disk call: the operation, the path and errno.
 public struct DiskFailure: Error, Hashable, Sendable, CustomStringConvertible {
     public enum Call: String, Sendable {
         case list, open, create, close, size, read, write, allocate, truncate, sync, rename, remove
@@ -13,7 +13,7 @@ public struct DiskFailure: Error, Hashable, Sendable, CustomStringConvertible {
     }
 
     public var call: Call
-    /// Below the node's directory; empty where only an open file is known.
+    /// Relative to the node's directory; empty where only an open file is known.
     public var path: String
     public var errno: Int32
 
@@ -40,36 +40,36 @@ public struct DiskFailure: Error, Hashable, Sendable, CustomStringConvertible {
 public protocol Disk: Sendable {
     /// The names in a directory, in any order. A directory that isn't there has none.
     func list(_ directory: String) throws(DiskFailure) -> [String]
-    /// Opens a file for reading, or for both.
+    /// Opens a file for reading, or for reading and writing.
     func open(_ path: String, forWriting: Bool) throws(DiskFailure) -> DiskFile
-    /// Makes a new, empty file, open for both. One of that name must not be there.
+    /// Creates an empty file, open for reading and writing. The file must not exist yet.
     func create(_ path: String) throws(DiskFailure) -> DiskFile
     func close(_ file: DiskFile)
     func size(_ file: DiskFile) throws(DiskFailure) -> Int
-    /// Reads until the buffer is full or the file ends, and answers how much that was.
+    /// Reads until the buffer is full or the file ends, and returns the number of bytes read.
     func read(
         _ file: DiskFile, at offset: Int, into buffer: UnsafeMutableRawBufferPointer
     ) throws(DiskFailure) -> Int
-    /// Writes all of the bytes, as often as the kernel takes only a part.
+    /// Writes all of the bytes, continuing after short writes.
     func write(
         _ file: DiskFile, at offset: Int, _ bytes: UnsafeRawBufferPointer
     ) throws(DiskFailure)
-    /// Makes the file at least this long, with zeros, and sees to it that the space is there.
+    /// Extends the file with zeros to at least this length, and reserves the disk space.
     func allocate(_ file: DiskFile, bytes: Int) throws(DiskFailure)
     /// Makes the file exactly this long.
     func truncate(_ file: DiskFile, bytes: Int) throws(DiskFailure)
-    /// The file's bytes and size survive a power cut.
+    /// Makes the file's bytes and size durable.
     func sync(_ file: DiskFile) throws(DiskFailure)
     func rename(_ path: String, to other: String) throws(DiskFailure)
     func remove(_ path: String) throws(DiskFailure)
     /// Makes a directory where there is none yet.
     func makeDirectory(_ path: String) throws(DiskFailure)
-    /// The directory's entries survive a power cut.
+    /// Makes the directory's entries durable.
     func syncDirectory(_ path: String) throws(DiskFailure)
 }
 
 extension Disk {
-    /// Writes a file beside, syncs it, and puts it in the place of another in one step.
+    /// Replaces a file atomically: writes a temporary file, syncs it and renames it.
     func replace(_ path: String, with bytes: [UInt8]) throws(DiskFailure) {
         let beside = path + FileNames.besideSuffix
         if try list("").contains(beside) { try remove(beside) }

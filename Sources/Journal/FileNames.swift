@@ -1,4 +1,4 @@
-/// What lies in a node's directory.
+/// The files in a node's directory.
 ///
 /// ```
 /// manifest                                which of the files below count
@@ -6,7 +6,7 @@
 /// journal/<epoch>-<shard>-<sequence>.log  the logs, a writer and its segments each
 /// ```
 ///
-/// A file that is being written has `.new` behind its name until it is whole.
+/// A file that is being written has the suffix `.new` until it is complete.
 public enum FileNames {
     public static let manifest = "manifest"
     public static let snapshot = "storage.db"

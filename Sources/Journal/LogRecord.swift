@@ -15,10 +15,10 @@ public struct OwnerID: Hashable, Sendable, BitwiseCopyable {
     public static let system = OwnerID(high: 0, low: 1)
 }
 
-/// One change as it stands in a log or a snapshot: with names where the keyspace has numbers, so
-/// that it means the same to another run and to another node.
+/// One change as stored in a log or a snapshot. It uses names where the keyspace uses numbers, so
+/// it means the same to another run or another node.
 ///
-/// The bytes are the caller's; of a record that is read they are good until the next is.
+/// The caller owns the bytes. When reading, they are valid until the next record is read.
 ///
 /// ```
 ///  0  u32  bytes of the record
@@ -44,15 +44,15 @@ public struct OwnerID: Hashable, Sendable, BitwiseCopyable {
 @safe
 public struct LogRecord {
     public enum Kind: UInt8, Sendable {
-        /// The record is this now.
+        /// The record's new state.
         case updated = 1
         /// The key has no record; its version goes on from here.
         case deleted = 2
-        /// The record made room; nothing is remembered of it.
+        /// The record was evicted and leaves no tombstone.
         case evicted = 3
-        /// A remark that is no change. Takes no position.
+        /// An annotation that changes no data. It takes no position.
         case note = 4
-        /// A group's log is cut back to `index`: entries after it never were. Reserved.
+        /// A group's log is cut back to `index`: entries after it are discarded. Reserved.
         case cut = 5
         // 6 and 8 are heads and ends of transactions, which have forms of their own.
         /// A part of the value was replaced, or members of it were changed.
@@ -69,19 +69,19 @@ public struct LogRecord {
     public var expiresAt: Int64 = 0
     public var owner = OwnerID.anonymous
     public var space = Space.shared
-    /// Of a replicated group; 0 is none.
+    /// The term and index in a replicated group's log; 0 is none.
     public var term: UInt64 = 0
     public var index: UInt64 = 0
-    /// It counts only if this transaction came to its end; 0 is none.
+    /// The record applies only if this transaction committed; 0 is none.
     public var transaction: UInt64 = 0
-    /// Of a splice: the stamp of the list that it was made on, and what it does. The value has the
-    /// elements that came in.
+    /// For a splice: the stamp of the list that it applies to, and the splice's parameters. `value`
+    /// holds the inserted elements.
     public var base = Stamp(rawValue: 0)
     public var splicePlace: UInt32 = 0
     public var spliceRemoved: UInt32 = 0
     public var spliceCountChange: Int32 = 0
-    /// Not in the log: the snapshot's walk ended after it, so what it was made on may have gone
-    /// before the walk came there.
+    /// Not stored in the log. Set if the snapshot's walk ended after this change, so the value that
+    /// it applies to may have been gone before the walk reached it.
     public var isOvertaken = false
     public var table: UnsafeRawBufferPointer
     /// Empty unless the value is bytes.
@@ -97,8 +97,8 @@ public struct LogRecord {
         unsafe value = none
     }
 
-    /// What a keyspace said has happened, with its numbers put into names. An expiry is none of
-    /// these: it follows from the record.
+    /// Converts a keyspace change, replacing its numbers with names. Expiries are not logged: they
+    /// follow from the record.
     @inlinable
     public init(
         _ change: Change, slot: UInt16, owner: OwnerID, space: Space,
@@ -123,7 +123,7 @@ public struct LogRecord {
         unsafe value = isUpdate ? record.written : none
     }
 
-    /// What was done to the value rather than what became of it.
+    /// Stores the splice instead of the resulting value.
     @inlinable
     public mutating func narrow(to spliced: SplicedChange) {
         kind = .spliced
@@ -134,14 +134,14 @@ public struct LogRecord {
         unsafe value = spliced.splice.inserted
     }
 
-    /// Of a splice.
+    /// The splice of a `.spliced` record.
     public var splice: ListSplice {
         unsafe ListSplice(
             place: Int(splicePlace), removed: Int(spliceRemoved), inserted: value,
             countChange: Int(spliceCountChange))
     }
 
-    /// A record of a snapshot's walk, with its numbers put into names.
+    /// Converts a record from a snapshot's walk, replacing its numbers with names.
     @inlinable
     public init(
         walked record: Record, slot: UInt16, owner: OwnerID, space: Space,
@@ -164,15 +164,15 @@ public struct LogRecord {
         unsafe value = record.written
     }
 
-    /// Whether nobody may see the record any more. The loader keeps its version: as the keyspace
-    /// does it, it becomes a tombstone of the same stamp and the next version.
+    /// Whether the record has expired. Like the keyspace, the loader then turns it into a tombstone
+    /// with the same stamp and the next version.
     @inlinable
     public func isExpired(at now: Int64) -> Bool {
         (kind == .updated || kind == .spliced) && expiresAt != 0 && expiresAt <= now
     }
 }
 
-// MARK: On a log
+// MARK: Log encoding
 
 extension LogRecord {
     enum Part {
@@ -191,7 +191,7 @@ extension LogRecord {
 
     static let fixedBytes = 28
     static let versionMax: UInt64 = 1 << 48 - 1
-    /// What a record takes at most beyond its key, its value and its content type.
+    /// A record's maximum size beyond its key, its value and its content type.
     public static let overheadBytesMax =
         fixedBytes + 16 + 8 + 8 + 8 + 16 + 2 + 8 + spliceBytes + Tables.nameBytesMax
 
@@ -202,14 +202,14 @@ extension LogRecord {
 
     @inline(__always)
     private var hasDefaultTable: Bool {
-        // "default" in one load, as the last seven bytes of eight would be.
+        // Compare with "default" using two overlapping four-byte loads.
         guard unsafe table.count == 7, let start = unsafe table.baseAddress else { return false }
         let opening = unsafe start.get(0, UInt32.self)
         let ending = unsafe start.get(3, UInt32.self)
         return opening == 0x6166_6564 && ending == 0x746C_7561
     }
 
-    /// What the record will take on a log.
+    /// The record's size in a log.
     @inline(__always)
     public var encodedBytes: Int {
         var bytes = LogRecord.fixedBytes
@@ -381,7 +381,7 @@ extension LogRecord {
         return record
     }
 
-    /// The name that is left out.
+    /// The default table's name, which the encoding omits.
     @inline(__always)
     static var defaultTable: UnsafeRawBufferPointer {
         let name: StaticString = "default"

@@ -10,28 +10,29 @@ public struct LogSource: Hashable, Sendable {
     public let shard: Int
     /// Changes up to here are in the snapshot.
     public let start: CommitPosition
-    /// Where it ends, as it was decided when a later epoch began; nil for the last epoch.
+    /// The log's last position, fixed when a later epoch began; nil for the last epoch.
     let end: CommitPosition?
-    /// Where it has to reach at least: somebody relied on that much being safe.
+    /// The log must reach at least this position, which was relied on as durable.
     let reached: CommitPosition
     /// The first segment that has to be there; 0 when the log isn't needed.
     let firstSegment: UInt32
     /// The segments that are there, in order.
     let sequences: [UInt32]
-    /// Whether its last file may be shorter than it was made: somebody noted where the log ends.
+    /// Whether the last file may be shorter than when it was created, because the log's end has
+    /// been recorded.
     let mayBeCut: Bool
 
     /// How far a log reaches.
     public struct Verdict: Sendable {
         /// The position of the last change.
         public internal(set) var last: CommitPosition
-        /// What a power cut tore.
+        /// The tails torn by a power cut.
         public internal(set) var cuts: [Cut] = []
         /// The highest stamp of any record.
         public internal(set) var stampMax = Stamp(rawValue: 0)
         /// Bytes of frames.
         public internal(set) var bytesRead = 0
-        /// How much of each segment counts, of those that count.
+        /// The valid length of each segment that belongs to the log.
         var segmentBytes: [Int] = []
         var transactions = TransactionsSeen()
     }
@@ -49,7 +50,7 @@ public struct LogSource: Hashable, Sendable {
         return verdict
     }
 
-    /// Likewise, and where it throws `verdict` says what precedes the damage.
+    /// Like `examine`. If this throws, `verdict` describes the log up to the damage.
     func follow(_ disk: any Disk, _ verdict: inout Verdict) throws(JournalFailure) {
         guard firstSegment > 0 else {
             verdict.last = max(start, end ?? start)
@@ -97,7 +98,7 @@ public struct LogSource: Hashable, Sendable {
         verdict.segmentBytes.append(reader.offset)
         if end != nil, verdict.last == end { return true }
         if isLeft {
-            // The next one was whole on disk, if empty, before this was written.
+            // The next segment was durable, though empty, before this frame was written.
             let following = segment(reader.segment.sequence + 1)
             if place + 1 < sequences.count, sequences[place + 1] == following.sequence {
                 return false
@@ -141,7 +142,7 @@ public struct LogSource: Hashable, Sendable {
                 verdict.transactions.note(record)
                 owed = max(0, owed - 1)
             case .part(let part, let records):
-                // A shard this epoch doesn't have can't have had a part.
+                // Every participant must be a shard of this epoch.
                 guard owed == 0, part.participants.allSatisfy({ $0.shard < epoch.shards })
                 else { return nil }
                 owed = records
@@ -156,7 +157,7 @@ public struct LogSource: Hashable, Sendable {
         }
     }
 
-    /// Whether a segment takes up the log where it ended.
+    /// Whether a segment continues the log at the expected position.
     private func goesOn(
         _ disk: any Disk, in place: Int, at next: CommitPosition?
     ) throws(JournalFailure) -> Bool {
@@ -167,7 +168,7 @@ public struct LogSource: Hashable, Sendable {
         return next.map { frame.first == $0 } ?? (frame.first <= start + 1)
     }
 
-    /// The log ends here. What lies behind decides whether that is a torn tail or damage.
+    /// The log ends here. The bytes that follow decide whether that is a torn tail or damage.
     private func judgeEnd(
         _ disk: any Disk, _ reader: inout SegmentReader, _ place: Int, _ next: CommitPosition?,
         _ verdict: inout Verdict
@@ -192,7 +193,7 @@ public struct LogSource: Hashable, Sendable {
         }
         let wanted = max(watermark, max(reached, end ?? 0))
         if verdict.last >= wanted {
-            // Its length was safe on disk before anything was written to it.
+            // The file's length was durable before anything was written to it.
             guard !mayBeCut, reader.missingBytes > 0 else { return }
             throw .damage(
                 Damage(
@@ -209,16 +210,15 @@ public struct LogSource: Hashable, Sendable {
 
     // MARK: Reading
 
-    /// Hands every change after `start` that counts and belongs to a shard (of `count`, as they
-    /// are now) to `body`, in the order they were made. The log was examined, and `verdicts` are
-    /// those of all logs of its epoch, by shard; `undone` are its transactions that are not whole.
-    /// Their records are handed to `passedOver`: a list may have been changed on top of one (see
-    /// `Replay`).
+    /// Passes each valid change after `start` to `body`, in order, if it belongs to `shard` under
+    /// the current shard `count`. The log must have been examined. `verdicts` covers all logs of
+    /// the epoch, by shard. `undone` lists the epoch's incomplete transactions. Their records go to
+    /// `passedOver`, because a later list change may build on one (see `Replay`).
     ///
-    /// When the number of shards is what it was in that epoch, a log belongs to one shard
-    /// entirely. When it isn't, each shard's thread reads every log that has something for it
-    /// (`hasRecords(for:of:)`) and skips the rest, at some nanoseconds a record: no mailbox is
-    /// as cheap.
+    /// When the number of shards is what it was in that epoch, a log belongs to one shard entirely.
+    /// When it isn't, each shard's thread reads every log that has something for it
+    /// (`hasRecords(for:of:)`) and skips the rest, at some nanoseconds a record: cheaper than
+    /// forwarding records through a mailbox.
     public func read(
         _ disk: any Disk, for shard: Int, of count: Int, verdicts: [Verdict], undone: Set<UInt64>,
         passedOver: (borrowing LogRecord) -> Void, _ body: (borrowing LogRecord) -> Void
@@ -247,8 +247,8 @@ public struct LogSource: Hashable, Sendable {
                         {
                             continue frame
                         }
-                        // No snapshot ends while a transaction is under way, so what it holds of
-                        // one, its other parts and its end are safe, wherever they are by now.
+                        // A snapshot never ends during a transaction. So if it holds part of one,
+                        // the transaction's other parts and its end record are durable too.
                         record.isOvertaken = position <= reached
                         if record.transaction != 0, !record.isOvertaken,
                             undone.contains(record.transaction)
@@ -278,17 +278,17 @@ public struct LogSource: Hashable, Sendable {
 
     // MARK: Settling
 
-    /// Makes safe what was read: after a kill the last writes may be in memory only, and from now on
-    /// they are relied upon. The files keep their length: a log that is examined again before the next
-    /// manifest says where it ends must not look like one that lost its end.
+    /// Syncs the data that was read. After a kill the last writes may be only in the page cache,
+    /// and the node relies on them from now on. The files keep their length: until the next
+    /// manifest records the log's end, a truncated file would look damaged.
     func settle(_ disk: any Disk, _ verdict: Verdict) throws(DiskFailure) {
         // A log of an earlier epoch was settled when that epoch's successor began.
         guard end == nil else { return }
         try each(verdict, disk) { file, _ throws(DiskFailure) in try disk.sync(file) }
     }
 
-    /// Gives back what lies behind the end that a manifest now names. What is not done now is done at
-    /// the next start, or when a snapshot covers the log.
+    /// Frees the space after the log's end, which a manifest now records. Anything left over is
+    /// freed at the next start, or when a snapshot covers the log.
     func trim(_ disk: any Disk, _ verdict: Verdict) throws(DiskFailure) {
         for sequence in sequences[verdict.segmentBytes.count...].reversed() {
             try disk.remove(segment(sequence).path)
@@ -298,7 +298,7 @@ public struct LogSource: Hashable, Sendable {
         }
     }
 
-    /// The segments that count, each with the end of its frames.
+    /// Visits each valid segment, with the offset where its frames end.
     private func each(
         _ verdict: Verdict, _ disk: any Disk,
         _ body: (DiskFile, Int) throws(DiskFailure) -> Void

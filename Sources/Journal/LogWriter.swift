@@ -1,8 +1,8 @@
 import Invariant
 public import Keyspace
 
-/// One shard's log as it is written: gathers the records of a turn into a frame, and says which
-/// file work is to be done. It does none of it.
+/// The writer of one shard's log. It gathers a turn's records into a frame and tells the caller
+/// which file operations to perform. It does no I/O itself.
 ///
 /// A turn of the shard:
 ///
@@ -13,38 +13,37 @@ public import Keyspace
 /// if let sync = log.beginSync() { … }                   // by policy; then log.synced(sync)
 /// ```
 ///
-/// What is appended goes into the open segment. A spare is asked for ahead of need
-/// (`wantsSegment`) and taken when the open one is full. Where a record fits neither (a large
-/// value, or the spare isn't there yet), the open segment is made longer first: `room` says so.
-/// So whatever was applied in memory always has its place, and a full disk refuses a write
-/// before it is carried out.
+/// What is appended goes into the open segment. A spare is asked for ahead of need (`wantsSegment`)
+/// and taken when the open one is full. Where a record fits neither (a large value, or the spare
+/// isn't there yet), the open segment is made longer first: `room` says so. So every write applied
+/// in memory has room in the log, and a full disk refuses a write before it is carried out.
 ///
 /// Appending allocates nothing: one buffer, which grows to what a turn needs and is given back
 /// after an unusually large one.
 ///
-/// What it is asked is mutating, so that it is handed over by its address: see
+/// Getters are `mutating`, so that the writer is passed by address: see
 /// docs/compiler-workarounds.md.
 @safe
 public struct LogWriter: ~Copyable {
     public enum State: UInt8, Sendable {
         case healthy
-        /// There is no space to be had, or no new file. What fits into the space there is is still
-        /// taken. `wantsSegment` and `wantsGrowth` ask again, which the node tries about once a
-        /// second, and with the first that succeeds all is well.
+        /// Disk space or a new file could not be allocated. Records that fit the existing space are
+        /// still accepted. The node retries `wantsSegment` and `wantsGrowth` about once a second,
+        /// and the first success makes the log healthy again.
         case short
-        /// A file system gave none of the space it had promised. The pending write is tried
-        /// about once a second: the same bytes, to a place no sync has said anything about.
+        /// A write ran out of space although the space was preallocated. It is retried about once a
+        /// second, with the same bytes, in a range that no sync has covered.
         case writesShort
         /// A write or a sync failed. What the disk holds is not known, so nothing is tried again.
         case failed
     }
 
-    /// What was being done when the disk refused.
+    /// The operation that failed.
     public enum Work: UInt8, Sendable { case segment, growth, write, sync }
 
     public enum Room: Equatable, Sendable {
         case ready
-        /// `allocate` the file to this many bytes, then `grown`; or `failed`.
+        /// The caller must `allocate` the file to this size, then call `grown` or `failed`.
         case afterGrowing(Growth)
         /// The write has to be refused.
         case refused
@@ -63,18 +62,19 @@ public struct LogWriter: ~Copyable {
         public var bytes: UnsafeRawBufferPointer
     }
 
-    /// A segment to be made: created, allocated, its header written; it and its directory synced.
+    /// A request for a segment: create and allocate the file, write its header, then sync the file
+    /// and its directory.
     public struct SegmentWish: Equatable, Sendable {
         public var segment: Segment
         public var bytes: Int
-        /// With so few it still is of use.
+        /// The smallest size that is still useful.
         var bytesMin: Int
 
-        /// Makes it, and a smaller one where the disk has no room for it. Afterwards nothing about it can
-        /// be lost, whatever was or wasn't there of an earlier attempt. For a thread that may wait.
+        /// Creates the segment, at a smaller size if the disk is short of space. The segment is
+        /// then durable, whatever an earlier attempt left behind. This call blocks.
         ///
-        /// Into `zeroed` space the log is synced faster: space that is only set aside is a change of
-        /// the file system's own books at each sync that comes to a new block of it.
+        /// Syncs are faster in `zeroed` space. In space that is only reserved, each sync that
+        /// reaches a new block also has to update the file system's metadata.
         public func make(
             _ disk: any Disk, zeroed isZeroed: Bool = false
         ) throws(DiskFailure) -> ReadySegment {
@@ -111,8 +111,8 @@ public struct LogWriter: ~Copyable {
             return ReadySegment(segment: segment, bytes: bytes, file: file)
         }
 
-        /// Piece by piece, each synced: who waits for another sync meanwhile waits for a piece at
-        /// most.
+        /// Writes and syncs one chunk at a time, so that a concurrent sync waits for at most one
+        /// chunk.
         private func writeZeros(
             _ disk: any Disk, _ file: DiskFile, _ bytes: Int
         ) throws(DiskFailure) {
@@ -134,18 +134,18 @@ public struct LogWriter: ~Copyable {
         public var file: DiskFile
     }
 
-    /// Files to be synced, all of them; and what has become safe then.
+    /// The files to sync, and the position that is durable once all of them are synced.
     public struct Sync: Equatable, Sendable {
         public var position: CommitPosition
         /// The files are `syncFile(0..<files)`; usually one, two after a rotation.
         public var files: Int
-        /// All bytes the writer had written.
+        /// The total bytes written when the sync began.
         var bytes: UInt64
         var last: UInt32
     }
 
-    /// A segment that is full and safe: cut to the bytes in use and closed. Should the power go
-    /// before the cut is on disk, zeros remain, which harm nothing.
+    /// A full, synced segment to truncate to its used length and close. If the power fails before
+    /// the truncation is durable, harmless zeros remain.
     public struct Trim: Equatable, Sendable {
         public var file: DiskFile
         public var sequence: UInt32
@@ -158,7 +158,8 @@ public struct LogWriter: ~Copyable {
         /// before.
         public var firstBytes = 1 << 20
         public var bytesMax = 16 << 20
-        /// One that has to be longer gets a multiple of this; on a full disk one may be as small.
+        /// A segment grows to a multiple of this size. On a full disk, a new segment may be this
+        /// small.
         public var growthBytes = 256 << 10
 
         public init() {}
@@ -174,7 +175,7 @@ public struct LogWriter: ~Copyable {
     static let unsyncedMax = 64
     /// A frame is closed at this size.
     static let frameBytesTarget = 256 << 10
-    /// A buffer beyond this is given back when it is empty.
+    /// A larger buffer is released once it is empty.
     static let bufferBytesKept = 4 << 20
 
     private struct Open {
@@ -189,7 +190,7 @@ public struct LogWriter: ~Copyable {
         var pendingAt: Int
         /// The position of its last change that was written.
         var lastWritten: CommitPosition
-        /// Of its last frame that is closed.
+        /// The last position of the segment's last closed frame.
         var lastClosed: CommitPosition
     }
 
@@ -201,14 +202,14 @@ public struct LogWriter: ~Copyable {
     public private(set) var failure: DiskFailure?
     /// The position of the last record that was appended.
     public private(set) var appended: CommitPosition
-    /// What survives a kill.
+    /// The last position that survives a kill.
     public private(set) var written: CommitPosition
-    /// What survives a power cut.
+    /// The last position that survives a power cut.
     public private(set) var synced: CommitPosition
-    /// Bytes of all frames written so far: what a policy of snapshots looks at.
+    /// Bytes of all frames written so far. The snapshot policy uses this.
     public private(set) var bytesWritten: UInt64 = 0
     private var bytesSynced: UInt64 = 0
-    /// What the last written frame said was synced.
+    /// The watermark in the last written frame.
     private var stated: CommitPosition
 
     private var buffer: UnsafeMutableRawPointer
@@ -223,9 +224,9 @@ public struct LogWriter: ~Copyable {
     private let ring: UnsafeMutablePointer<Open>
     private var ringFirst = 0
     private var ringCount = 1
-    /// Before this one of the ring everything is written.
+    /// All segments before this ring index are fully written.
     private var writing = 0
-    /// Before this one of the ring everything is synced; they wait to be trimmed.
+    /// All segments before this ring index are synced and wait to be trimmed.
     private var trimmable = 0
     private var spare: Open?
     private var spareAsked: UInt32 = 0
@@ -255,7 +256,7 @@ public struct LogWriter: ~Copyable {
         unsafe ring.deallocate()
     }
 
-    /// What has to be made before there can be a writer.
+    /// The segment that must be created before the writer.
     public static func firstSegment(
         _ epoch: Epoch, shard: Int, sizes: Sizes = Sizes()
     ) -> SegmentWish {
@@ -292,13 +293,13 @@ public struct LogWriter: ~Copyable {
         return .afterGrowing(growth(open, need))
     }
 
-    /// Set when more was appended than there was room for (a write that evicted many records).
-    /// Until the segment is longer nothing more is written. Also set while `short` with nothing else
-    /// left to find out with whether there is space again.
+    /// Set when appends exceeded the allocated room, as after a write that evicted many records.
+    /// Nothing more is written until the segment has grown. Also set in state `short` if a spare
+    /// exists: growing is then the only way to test for free space.
     public var wantsGrowth: Growth? {
         mutating get {
             if state == .failed { return nil }
-            // One that was left with more than its room comes before the open one.
+            // An earlier segment that overflowed grows before the open one.
             for number in writing..<ringCount {
                 let open = unsafe place(number)
                 if unsafe open.pointee.used > open.pointee.allocated {
@@ -339,8 +340,8 @@ public struct LogWriter: ~Copyable {
             bytesMin: sizes.growthBytes)
     }
 
-    /// Asks for another segment before the open one is full, so that a snapshot that begins there
-    /// leaves nothing of this one to be kept. True once that is so.
+    /// Requests a new segment before the open one is full, so that a snapshot starting there makes
+    /// the open one obsolete. Returns true once the log is on a fresh segment.
     public mutating func rotate() -> Bool {
         if unsafe current.pointee.used == Segment.headerBytes { return true }
         isRotationWanted = true
@@ -367,7 +368,7 @@ public struct LogWriter: ~Copyable {
 
     // MARK: Appending
 
-    /// Takes a change in and answers its position, which is also what `Keyspace` gave it.
+    /// Appends a change and returns its position, which equals the one that `Keyspace` assigned.
     @inline(__always)
     @discardableResult
     public mutating func append(_ record: borrowing LogRecord) -> CommitPosition {
@@ -378,7 +379,7 @@ public struct LogWriter: ~Copyable {
         return appended
     }
 
-    /// Takes the end of a transaction in, which has a position of its own.
+    /// Appends a transaction's end record, which has its own position.
     @discardableResult
     public mutating func append(_ end: TransactionEnd) -> CommitPosition {
         invariant(
@@ -390,9 +391,9 @@ public struct LogWriter: ~Copyable {
         return appended
     }
 
-    /// Whether the last thing that was synced is not yet said in the log, and nothing is under
-    /// way that will say it. A log that falls silent is closed with `appendWatermark`, a write and
-    /// a sync, or damage to its last frames would look like the end that a power cut tears.
+    /// Whether the log does not yet record the latest sync, and no pending frame will. An idle log
+    /// then needs `appendWatermark`, a write and a sync. Otherwise damage to its last frames would
+    /// look like a tail torn by a power cut.
     public var wantsWatermark: Bool {
         mutating get {
             if state == .failed { return false }
@@ -446,12 +447,12 @@ public struct LogWriter: ~Copyable {
         openFrame()
     }
 
-    /// Leaves the open segment, whose last frame says so, for the spare.
+    /// Ends the open segment with a frame marked as last, and switches to the spare.
     private mutating func openNext() {
         guard var next = spare else { return }
-        // Where its head has no room, for more was appended than was asked for, the segment is made
-        // longer before it is written: a log that didn't say that it goes on would not miss what
-        // follows.
+        // If appends exceeded the requested room and this frame does not fit, the segment grows
+        // before the write. Without the frame, recovery could not notice that the next segment is
+        // missing.
         openFrame()
         closeFrame(isLast: true)
         let open = unsafe current.pointee
@@ -465,7 +466,7 @@ public struct LogWriter: ~Copyable {
         passWritten()
     }
 
-    /// Leaves segments behind that have nothing left to be written.
+    /// Skips segments that are fully written.
     private mutating func passWritten() {
         while writing < ringCount - 1 {
             let open = unsafe place(writing)
@@ -522,15 +523,15 @@ public struct LogWriter: ~Copyable {
 
     // MARK: Writing
 
-    /// The bytes to be written next: all of a turn, unless a segment ended in it. Nil when there
-    /// are none, or no place for them yet.
+    /// The next bytes to write: the whole turn's, unless a segment ended during the turn. Nil if
+    /// there are none, or if their space is not allocated yet.
     public mutating func pendingWrite() -> Write? {
         guard fill > 0 else { return nil }
         if state == .failed { return nil }
         closeFrame()
         while true {
             let open = unsafe place(writing)
-            // Written or not, what has no allocated place waits until it has.
+            // Pending bytes wait until their space is allocated.
             let count = unsafe open.pointee.used - open.pointee.written
             if count > 0 {
                 guard unsafe open.pointee.used <= open.pointee.allocated else { return nil }
@@ -569,8 +570,8 @@ public struct LogWriter: ~Copyable {
 
     // MARK: Syncing
 
-    /// Whether something was written that is not synced, or a full segment has not been said to be,
-    /// and no sync is under way.
+    /// Whether a sync should begin: none is in flight, and there are unsynced bytes or a full
+    /// segment not yet marked as synced.
     public var wantsSync: Bool {
         mutating get {
             if state == .failed { return false }
@@ -588,7 +589,7 @@ public struct LogWriter: ~Copyable {
             position: written, files: writing - trimmable + 1, bytes: bytesWritten, last: last)
     }
 
-    /// A file of the sync that was begun; nothing else may happen in between.
+    /// A file of the sync just begun. The writer must not change between `beginSync` and this call.
     public mutating func syncFile(_ number: Int) -> DiskFile {
         unsafe place(trimmable + number).pointee.file
     }
@@ -605,7 +606,7 @@ public struct LogWriter: ~Copyable {
         }
     }
 
-    /// A full segment that is safe, to be cut to its length and closed; each once.
+    /// The next full, synced segment to truncate and close. Each is returned once.
     public mutating func nextTrim() -> Trim? {
         guard trimmable > 0 else { return nil }
         let open = unsafe place(0).pointee
@@ -640,15 +641,15 @@ public struct LogWriter: ~Copyable {
         mutating get { unsafe place(trimmable).pointee.sequence }
     }
 
-    /// Whether a snapshot that began with `segment` and ended at `end` needs nothing of this log that
-    /// a power cut could take, and nothing before `segment` is worked on.
+    /// Whether the log is ready for a snapshot that began at `segment` and ended at `end`: it is
+    /// synced up to `end`, and no earlier segment is still in use.
     public mutating func covers(_ end: CommitPosition, from segment: UInt32) -> Bool {
         synced >= end && unsyncedSequence >= segment
     }
 
     // MARK: Failure
 
-    /// The disk refused. Nothing of what was asked for counts as done.
+    /// Records a disk failure. No part of the failed operation counts as done.
     public mutating func failed(_ failure: DiskFailure, during work: Work) {
         guard state != .failed else { return }
         self.failure = failure
@@ -664,7 +665,7 @@ public struct LogWriter: ~Copyable {
     }
 }
 
-/// The two numbers that mean: no space now, perhaps later.
+/// The two errno values for a lack of space, which may be temporary.
 enum Shortage {
     static let noSpace: Int32 = 28
     static let quota: Int32 = 122

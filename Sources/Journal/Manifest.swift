@@ -1,7 +1,7 @@
 public import Keyspace
 
-/// Which files of a directory count. It is replaced in one step, and what it doesn't name is
-/// left over from something that was never finished.
+/// Lists the valid files of a directory. The manifest is replaced atomically. Files that it does
+/// not list are left over from unfinished work.
 ///
 /// ```
 ///  0  "ntl-man\n"
@@ -44,7 +44,7 @@ public struct Manifest: Hashable, Sendable {
     }
 
     public var node: NodeID
-    /// Snapshots are numbered; a newer one than this is as good.
+    /// The snapshot's number. A newer snapshot is accepted too.
     public var snapshot: UInt64
     /// Oldest first; the last is the running one.
     public var runs: [Run]
@@ -126,8 +126,8 @@ public struct Manifest: Hashable, Sendable {
         return manifest
     }
 
-    /// The manifest at the end of a run that wrote and synced all it had, up to these positions:
-    /// whatever the next start finds less is damage.
+    /// The manifest after a clean shutdown, with all logs synced up to these positions. If the next
+    /// start finds a shorter log, that is damage.
     public func closed(at ends: [CommitPosition]) -> Manifest {
         var closed = self
         guard var run = closed.runs.popLast() else { return self }
@@ -136,7 +136,7 @@ public struct Manifest: Hashable, Sendable {
         return closed
     }
 
-    /// Puts this manifest in the place of the one there is.
+    /// Replaces the manifest on disk.
     public func write(_ disk: any Disk) throws(DiskFailure) {
         try disk.replace(FileNames.manifest, with: bytes)
     }

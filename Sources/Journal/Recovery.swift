@@ -1,4 +1,4 @@
-/// What a directory holds, and the way from there to a running node.
+/// The contents of a data directory, and the steps that recover a node from it.
 ///
 /// ```swift
 /// let recovery = try Recovery.open(disk)
@@ -16,15 +16,15 @@
 /// Nothing of the new run may be acknowledged before that manifest is written. A crash anywhere
 /// in between leaves a directory that is recovered to the same state.
 public struct Recovery: Sendable {
-    /// Nil where no node has ever been.
+    /// Nil for a directory that no node has used.
     public let manifest: Manifest?
     public let snapshot: SnapshotSource?
-    /// The logs of each epoch that count, oldest first; in each by shard.
+    /// The logs to replay, by epoch (oldest first), then by shard.
     public let epochs: [[LogSource]]
     /// Files nothing refers to.
     public let leftovers: [String]
 
-    /// That of an empty directory.
+    /// The recovery of an empty directory.
     public static let none = Recovery(leftovers: [])
 
     public var node: NodeID? { manifest?.node }
@@ -32,7 +32,7 @@ public struct Recovery: Sendable {
     /// The number of the run about to begin.
     public var nextEpoch: UInt64 { (manifest?.runs.last?.number ?? 0) + 1 }
 
-    /// Reads what names the rest. Touches nothing.
+    /// Reads the manifest and the snapshot's metadata. Changes nothing.
     public static func open(_ disk: any Disk) throws(JournalFailure) -> Recovery {
         let contents = try Contents.read(disk)
         guard let manifest = contents.manifest else {
@@ -42,8 +42,8 @@ public struct Recovery: Sendable {
         return try Recovery(manifest, snapshot, contents)
     }
 
-    /// Puts together which logs count. Of a manifest that was lost and made up it `isGuessed` where logs
-    /// end.
+    /// Determines which logs to replay. `isGuessed`: the manifest was lost and reconstructed, so
+    /// the logs' ends are guesses.
     init(
         _ manifest: Manifest, _ snapshot: SnapshotSource?, _ contents: Contents,
         isGuessed: Bool = false
@@ -102,12 +102,12 @@ public struct Recovery: Sendable {
         return verdicts
     }
 
-    /// Makes safe what was read, and removes what nothing refers to.
+    /// Syncs the data that was read, and removes unreferenced files.
     public func settle(
         _ disk: any Disk, _ verdicts: [[LogSource.Verdict]]
     ) throws(JournalFailure) {
         do throws(DiskFailure) {
-            // After a kill what was read may be in memory only: a manifest just put in its place.
+            // After a kill, a manifest that was just renamed into place may not be durable yet.
             try disk.syncDirectory("")
             for (logs, each) in zip(epochs, verdicts) {
                 for (log, verdict) in zip(logs, each) { try log.settle(disk, verdict) }
@@ -121,8 +121,8 @@ public struct Recovery: Sendable {
         }
     }
 
-    /// Gives back the space of what no longer counts, once `manifest` says where the logs end. What the
-    /// disk refuses is tried again at the next start.
+    /// Frees obsolete log space once `manifest` records where the logs end. Failed operations are
+    /// retried at the next start.
     public func trim(_ disk: any Disk, _ verdicts: [[LogSource.Verdict]], _ manifest: Manifest) {
         for (logs, each) in zip(epochs, verdicts) {
             for (log, verdict) in zip(logs, each) { try? log.trim(disk, verdict) }
@@ -130,15 +130,15 @@ public struct Recovery: Sendable {
         for path in (try? manifest.unneeded(disk)) ?? [] { try? disk.remove(path) }
     }
 
-    /// Hands everything that counts and belongs to one shard of `count` to `body`: the snapshot,
-    /// then the logs, oldest first. A record may come more than once, and an older one after a
-    /// newer: the highest stamp wins, in whatever takes them. What became of a key's record last
-    /// comes last, so an evicted one doesn't come back.
+    /// Passes all valid records for one shard of `count` to `body`: the snapshot, then the logs,
+    /// oldest first. A record may come more than once, or after a newer one, so the receiver must
+    /// let the highest stamp win. A key's last change comes last, so an evicted record does not
+    /// come back.
     ///
     /// The slots of records of the snapshot are left out unless `withSlots`.
     ///
-    /// What transactions that never came to their end have written doesn't count, and goes to
-    /// `passedOver`; `undone` says which those are, where that was asked for before.
+    /// Records of uncommitted transactions go to `passedOver` instead. Pass those transactions as
+    /// `undone` if they are already computed.
     ///
     /// Every shard of the new run calls this on its own thread.
     public func read(
@@ -170,13 +170,13 @@ public struct Recovery: Sendable {
         return blocks.reduce(0) { $0 + (Int($1.shard) == shard ? Int($1.records) : 0) }
     }
 
-    /// The transactions of each epoch that are not whole.
+    /// The incomplete transactions of each epoch.
     public func undone(_ verdicts: [[LogSource.Verdict]]) -> [Set<UInt64>] {
         verdicts.map { TransactionsSeen.undone($0) }
     }
 
-    /// The manifest of a run that begins on top of what was recovered, each of its logs with
-    /// segment 1, after position 0.
+    /// The manifest for a new run on top of the recovered state. Each new log starts at segment 1,
+    /// after position 0.
     public func manifest(
         _ verdicts: [[LogSource.Verdict]], beginning epoch: Epoch
     ) -> Manifest {
@@ -226,7 +226,7 @@ public struct Recovery: Sendable {
         return snapshot
     }
 
-    /// A directory without a manifest: new, or not ours to start in.
+    /// Handles a directory without a manifest: either it is new, or the node must not start in it.
     private static func empty(
         _ disk: any Disk, _ contents: Contents
     ) throws(JournalFailure) -> Recovery {
@@ -261,13 +261,13 @@ public struct Recovery: Sendable {
     }
 }
 
-/// The files of a directory, by what they are.
+/// The files of a directory, by kind.
 struct Contents {
     var manifest: Manifest?
     var hasManifest = false
     var hasSnapshot = false
     var segments: [(epoch: UInt64, shard: Int, sequence: UInt32)] = []
-    /// All segments, and what was never finished. Other files are none of ours.
+    /// All segments and unfinished files. Other files do not belong to the journal.
     var files: [String] = []
 
     static func read(_ disk: any Disk) throws(JournalFailure) -> Contents {
@@ -276,7 +276,7 @@ struct Contents {
         return contents
     }
 
-    /// The files, without a look into any.
+    /// Lists the files without reading them.
     static func list(_ disk: any Disk) throws(JournalFailure) -> Contents {
         var contents = Contents()
         do throws(DiskFailure) {

@@ -1,17 +1,16 @@
 public import Keyspace
 
-/// Puts what a recovery reads into a shard's keyspace: records as they became, and lists and bytes
-/// also by what was done to them.
+/// Applies recovered records to a shard's keyspace: whole values, and splices of lists and bytes.
 ///
-/// A change of a part of a value is made on the value whose stamp it names, and on no other. When
-/// that is not there, one of these is why:
+/// A splice applies only to the value whose stamp it names. That value can be missing for these
+/// reasons:
 ///
-/// - a snapshot's walk had more already, or found the key gone: then the change is past;
-/// - the value was last changed by a transaction that never came to its end. Its records are kept
-///   (`passOver`), and brought back now: a write that stands on another takes it along, as it does
-///   where values are logged whole;
-/// - memory was short, and the record made room;
-/// - none of these: then something is wrong, and the answer is `changed`.
+/// - The snapshot has a newer value, or found the key deleted. The splice is then obsolete.
+/// - An uncommitted transaction last changed the value. Its records were kept (`passOver`) and are
+///   applied now: a write includes the writes that it builds on, just as when whole values are
+///   logged.
+/// - The record was evicted.
+/// - Otherwise something is wrong, and the result is `changed`.
 @safe
 public struct Replay {
     private struct Passed {
@@ -22,12 +21,12 @@ public struct Replay {
         var value: [UInt8]
     }
 
-    /// By the hash of their keys, in their order.
+    /// Records of uncommitted transactions, by key hash, in log order.
     private var passed: [UInt64: [Passed]] = [:]
 
     public init() {}
 
-    /// Keeps what a transaction without an end did to a list or to bytes.
+    /// Keeps an uncommitted transaction's change to a list or a byte value.
     public mutating func passOver(
         _ record: borrowing LogRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
         at now: Int64
@@ -45,7 +44,8 @@ public struct Replay {
         passed[key.hash, default: []].append(one)
     }
 
-    /// Takes a record into the keyspace. `contentType` is this run's number for the record's.
+    /// Applies a record to the keyspace. `contentType` is this run's number for the record's
+    /// content type.
     public mutating func take(
         _ record: borrowing LogRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
         at now: Int64, into keyspace: inout Keyspace
@@ -56,8 +56,9 @@ public struct Replay {
         }
         var incoming = Replay.incoming(record, key, owner, contentType)
         let isExpired = record.isExpired(at: now)
-        // A later record may give a list or a collection more time, and say nothing of its value. So it
-        // is loaded all the same: nobody sees it, and the keyspace takes it out.
+        // A later record may extend the expiry of a list or a collection without repeating its
+        // value. So an expired one is still loaded: it is invisible, and the keyspace removes it
+        // later.
         if isExpired, record.valueKind.isString { incoming.expire() }
         guard record.kind == .spliced, !incoming.isTombstone else {
             return keyspace.apply(incoming, at: now, isLogged: false)
@@ -85,8 +86,8 @@ public struct Replay {
             expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
     }
 
-    /// Whether anything was brought back. Only what led to the list with this stamp is: an earlier
-    /// run may have left something else of the same list that came to nothing.
+    /// Applies the kept records that led to the list with this stamp, and returns whether there
+    /// were any. Ignores other records of the list, which an earlier run may have abandoned.
     private mutating func bringBack(
         _ key: Key, to stamp: Stamp, at now: Int64, into keyspace: inout Keyspace
     ) -> Bool {

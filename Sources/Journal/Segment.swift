@@ -18,8 +18,8 @@ public struct Segment: Hashable, Sendable {
     public var epoch: Epoch
     public var shard: Int
     public var sequence: UInt32
-    /// As long as the file is at least, from before its first use until it is known where it ends. 0: an
-    /// older version did not say.
+    /// The file's minimum length, from before its first use until the log's end is recorded. 0 in
+    /// files from an older version.
     public var bytes: UInt32
 
     public static let version: UInt32 = 2
@@ -55,7 +55,8 @@ public struct Segment: Hashable, Sendable {
         return maker.bytes
     }
 
-    /// Reads a header that nothing else names; nil when it isn't a sound one of a version we know.
+    /// Parses a header without knowing which segment to expect; nil if it is damaged or of an
+    /// unknown version.
     init?(reading header: [UInt8]) {
         var taker = ByteTaker(header)
         guard taker.take(Segment.magic), taker.take(UInt32.self) != nil,
@@ -72,14 +73,14 @@ public struct Segment: Hashable, Sendable {
         guard header == self.header else { return nil }
     }
 
-    /// The checksum every frame of this segment begins with. Bytes of another segment, of an
-    /// earlier file in the same place, or out of a value, are never valid here.
+    /// The seed of every frame checksum in this segment. Bytes of another segment, of an earlier
+    /// file in the same place, or out of a value, are never valid here.
     var key: UInt32 { checksum(of: header, Segment.headerBytes) }
 
     enum HeaderVerdict: Equatable { case good, newer, bad }
 
-    /// Whether these are this segment's first bytes. What only they know of it is taken from them, even
-    /// if others of them are damaged: the frames behind them can then still be told from zeros.
+    /// Checks that `header` belongs to this segment. The file size is stored only there, so it is
+    /// adopted even from a damaged header. The frames that follow can then still be recognised.
     mutating func judge(_ header: [UInt8]) -> HeaderVerdict {
         guard header.count == Segment.headerBytes else { return .bad }
         var end = ByteTaker(Array(header[56...]))
@@ -93,8 +94,8 @@ public struct Segment: Hashable, Sendable {
     }
 }
 
-/// What one turn of a shard commits: the head of a frame. Records follow, up to its end; between
-/// them may stand heads of transaction parts.
+/// The header of a frame, which holds the records that one turn of a shard commits. Heads of
+/// transaction parts may appear between the records.
 ///
 /// ```
 ///  0  u32  bytes of the frame, this head included; the highest bit is set in the last frame of a
@@ -106,8 +107,8 @@ public struct Segment: Hashable, Sendable {
 /// ```
 ///
 /// A frame without records says only how far the log was synced. The next begins at the next
-/// multiple of eight. The head has a checksum of its own, so that what it says of the watermark
-/// can be believed even where its records were torn.
+/// multiple of eight. The head has a checksum of its own, so that its watermark can be trusted even
+/// where its records were torn.
 struct Frame {
     var bytes: Int
     /// The log goes on in the next segment, which was safe on disk before this was written.
@@ -118,7 +119,7 @@ struct Frame {
     var watermark: CommitPosition?
 
     static let headBytes = 24
-    /// Beyond any frame: the largest value, in a transaction with room to spare.
+    /// Larger than any frame: it fits the largest value inside a transaction, with room to spare.
     static let bytesMax = 1 << 31
     private static let unknown = UInt32.max
     private static let lastBit: UInt32 = 1 << 31

@@ -21,7 +21,8 @@ struct SegmentReader: ~Copyable {
         self.window = window
     }
 
-    /// How many bytes the file lacks: it is cut only once somebody has noted where it ends.
+    /// How many bytes the file is short of its initial size. A file is truncated only after its end
+    /// has been recorded.
     var missingBytes: Int { max(0, Int(segment.bytes) - window.size) }
 
     /// The head of the next frame; nil where there is none.
@@ -30,8 +31,8 @@ struct SegmentReader: ~Copyable {
         return unsafe Frame.read(base, key: key)
     }
 
-    /// The records of the next frame, whose head was read; nil when they are not what was
-    /// written. `isChecked` says that an earlier reading has found them sound.
+    /// The records of the next frame, whose head was read; nil when they are corrupt. `isChecked`
+    /// says that an earlier reading has found them sound.
     mutating func records(
         _ frame: Frame, isChecked: Bool
     ) throws(JournalFailure) -> UnsafeRawBufferPointer? {
@@ -44,11 +45,11 @@ struct SegmentReader: ~Copyable {
 
     mutating func step(over frame: Frame) { offset += aligned(frame.bytes) }
 
-    /// What lies behind the last good frame.
+    /// A summary of the bytes after the last good frame.
     struct Rest {
-        /// Heads of frames, with sound records or not.
+        /// The number of valid frame headers, whether or not their records are intact.
         var frames = 0
-        /// The highest position one of them says was synced.
+        /// The highest watermark in those headers.
         var watermark: CommitPosition = 0
         /// Bytes up to the last that isn't zero.
         var bytes = 0
@@ -82,7 +83,7 @@ struct SegmentReader: ~Copyable {
                 }
                 place += 8
             }
-            // A head may lie across the end of the window: its last bytes are looked at again.
+            // A header may straddle the window's end, so the last bytes are scanned again.
             at += count == Window.bytes ? count - Frame.headBytes : count
         }
         return rest
@@ -95,10 +96,10 @@ struct RecordSteps {
     enum Step {
         case record(LogRecord)
         case part(TransactionPart, records: Int)
-        /// A transaction came to its end.
+        /// A transaction's end record.
         case transaction(TransactionEnd)
         case end
-        /// The frame is sound, but it was written by something that knows more than we do.
+        /// The frame is intact, but a newer version wrote it.
         case unknown
     }
 

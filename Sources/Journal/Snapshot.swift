@@ -1,6 +1,6 @@
 public import Keyspace
 
-/// A snapshot's file: what its two ends say.
+/// The layout of a snapshot file's header and footer.
 ///
 /// ```
 /// header   0  "ntl-snp\n"
@@ -21,9 +21,8 @@ public import Keyspace
 ///         the key, "ntl-end\n"
 /// ```
 ///
-/// A snapshot is taken while its shards go on: what it has of a shard is as new as `starts`
-/// and, here and there, newer, up to `ends`. The log after `starts`, played on top, makes it
-/// whole: the highest stamp wins.
+/// The shards keep running during a snapshot. So it has every change up to `starts`, and some later
+/// ones up to `ends`. Replaying the log after `starts` makes it consistent: the highest stamp wins.
 enum SnapshotFormat {
     static let version: UInt32 = 1
     static let opening: StaticString = "ntl-snp\n"
@@ -31,7 +30,7 @@ enum SnapshotFormat {
     static let headerBytesMax = 64 + Slot.shardsMax * 8
     static let entryBytes = 24
     static let tailBytes = 24
-    /// More blocks than any snapshot has: of the smallest there are, 1 TiB.
+    /// More blocks than any snapshot has: even the smallest blocks would add up to 1 TiB.
     static let blocksMax = 1 << 26
 }
 
@@ -39,7 +38,7 @@ public struct SnapshotHeader: Hashable, Sendable {
     public var epoch: Epoch
     /// Snapshots are numbered over all epochs of a node.
     public var number: UInt64
-    /// By shard: it has every change up to here.
+    /// By shard: the snapshot has every change up to here.
     public var starts: [CommitPosition]
 
     public init(epoch: Epoch, number: UInt64, starts: [CommitPosition]) {
@@ -64,10 +63,10 @@ public struct SnapshotHeader: Hashable, Sendable {
         return maker.bytes
     }
 
-    /// Begins every checksum of the blocks and the footer.
+    /// The seed of the block and footer checksums.
     var key: UInt32 { checksum(of: bytes, bytes.count - 4) }
 
-    /// Reads a header, of which more may follow than belongs to it.
+    /// Parses a header. `bytes` may extend past its end.
     static func read(_ bytes: [UInt8]) throws(Damage) -> SnapshotHeader {
         var taker = ByteTaker(bytes)
         guard taker.take(SnapshotFormat.opening), let version = taker.take(UInt32.self) else {
@@ -113,8 +112,8 @@ public struct SnapshotFooter: Hashable, Sendable {
     }
 
     public internal(set) var blocks: [Block] = []
-    /// By shard: no change after this is in it. Everything up to here was synced, on all shards,
-    /// before the snapshot counted.
+    /// By shard: the snapshot has no change after this position. All logs were synced up to here
+    /// before the snapshot was published.
     public internal(set) var ends: [CommitPosition] = []
     public internal(set) var records: UInt64 = 0
     public internal(set) var tombstones: UInt64 = 0

@@ -21,17 +21,17 @@ import Keyspace
 ///         keys, values: as they are, or see `WordCoding`
 /// ```
 ///
-/// A column of numbers of several bytes lies in planes: first the lowest byte of all of them,
-/// then the next. What hardly varies then costs next to nothing. Columns of tables and owners
-/// are left out where there is only one.
+/// A column of numbers of several bytes is stored in byte planes: first the lowest byte of all of
+/// them, then the next. Bytes that hardly vary then compress to almost nothing. Columns of tables
+/// and owners are left out where there is only one.
 enum SnapshotBlock {
     static let magic: UInt32 = 0x6B6C_626E
     static let headBytes = 24
     static let recordsMax = 65_535
-    /// The largest value, with all there can be around it.
+    /// The largest value plus the maximum overhead.
     static let rawBytesMax = Keyspace.valueBytesMax + (1 << 20)
 
-    /// How the values stand in a block.
+    /// How the values are encoded in a block.
     enum Coding {
         static let plain: UInt16 = 0
         static let words: UInt16 = 1

@@ -25,8 +25,8 @@ struct SnapshotBlockMaker: ~Copyable {
 
     deinit { unsafe _ = ZSTD_freeCCtx(context) }
 
-    /// Texts in the order they came, each once. Rows that follow each other mostly have the same
-    /// ones, which costs a comparison.
+    /// Distinct texts in order of arrival. Consecutive rows mostly repeat a text, so a lookup
+    /// usually costs one comparison.
     private struct Numbered {
         var list: [[UInt8]] = []
         private var places: [[UInt8]: Int] = [:]
@@ -68,7 +68,8 @@ struct SnapshotBlockMaker: ~Copyable {
         }
     }
 
-    /// The block of these rows, good until the next; and what the footer says of it.
+    /// Encodes the rows as a block. Returns its bytes, valid until the next call, and its footer
+    /// entry.
     mutating func make(
         _ rows: SnapshotRows, key: UInt32, at offset: UInt64
     ) -> (bytes: UnsafeRawBufferPointer, entry: SnapshotFooter.Block) {
@@ -100,7 +101,7 @@ struct SnapshotBlockMaker: ~Copyable {
         packed.keep(SnapshotRows.bytesTarget * 4)
     }
 
-    /// How many records have what only some have, and how long all keys are.
+    /// How many records have each optional field, and the total length of the keys.
     private struct Counts {
         var types = 0
         var created = 0
@@ -140,7 +141,7 @@ struct SnapshotBlockMaker: ~Copyable {
         return valuesAt + shorter
     }
 
-    /// First look: which names there are, and how many of everything.
+    /// First pass: collects the names and the counts.
     private mutating func number(_ rows: SnapshotRows, _ counts: inout Counts) {
         tables.clear()
         types.clear()
@@ -202,7 +203,7 @@ struct SnapshotBlockMaker: ~Copyable {
         return at
     }
 
-    /// Second look: the columns.
+    /// Second pass: writes the columns.
     private mutating func fill(
         _ rows: SnapshotRows, from start: Int, _ counts: Counts, end: Int
     ) {

@@ -1,7 +1,7 @@
 import CZstd
 import Keyspace
 
-/// Reads blocks: one at a time, into memory that is used again, without an allocation a record.
+/// Reads blocks one at a time into reused buffers, with no allocation per record.
 @safe
 struct SnapshotBlockReader: ~Copyable {
     private let context: OpaquePointer
@@ -34,8 +34,8 @@ struct SnapshotBlockReader: ~Copyable {
         return unsafe UnsafeMutableRawBufferPointer(start: packed.base, count: bytes)
     }
 
-    /// Hands the records of the block in `room` on; false, perhaps after some of them, when it is
-    /// not what was written.
+    /// Passes the records of the block in `room` to `body`. Returns false if the block is corrupt,
+    /// possibly after passing some records.
     mutating func read(
         _ entry: SnapshotFooter.Block, key: UInt32, withSlots: Bool = true,
         _ body: (borrowing LogRecord) -> Void

@@ -12,9 +12,9 @@ public import Keyspace
 /// try manifest.covered(by: file, …).write(disk)  // then older segments may go
 /// ```
 ///
-/// `starts` and `ends` are taken while no transaction over shards is under way, so that none
-/// is in the snapshot by half. If anything throws, `abandon`: the snapshot there was still counts,
-/// with the logs there were.
+/// `starts` and `ends` are taken while no transaction over shards is under way, so that the
+/// snapshot never holds half of one. If anything throws, call `abandon`: the previous snapshot and
+/// its logs stay valid.
 public final class SnapshotFile: @unchecked Sendable {
     public let header: SnapshotHeader
     public private(set) var footer = SnapshotFooter()
@@ -57,7 +57,7 @@ public final class SnapshotFile: @unchecked Sendable {
         maker.shrink()
     }
 
-    /// Completes the file and makes it safe. It doesn't count yet.
+    /// Completes and syncs the file. It takes effect only with `publish`.
     public func finish(ends: [CommitPosition]) throws(DiskFailure) {
         invariant(
             zip(header.starts, ends).allSatisfy { $0 <= $1 } && ends.count == header.starts.count,
@@ -71,7 +71,8 @@ public final class SnapshotFile: @unchecked Sendable {
         isOpen = false
     }
 
-    /// Puts it in the place of the snapshot there was. Every log was synced up to its `ends`.
+    /// Replaces the previous snapshot. Every log must already be synced up to its position in
+    /// `ends`.
     public func publish() throws(DiskFailure) {
         invariant(!isOpen, "a snapshot was published before it was finished")
         try disk.rename(FileNames.snapshotBeside, to: FileNames.snapshot)
@@ -86,9 +87,9 @@ public final class SnapshotFile: @unchecked Sendable {
 }
 
 extension Manifest {
-    /// The manifest once a snapshot of the running epoch counts: earlier runs are in it, and of
-    /// this one the segments before `firstSegments` (by shard, those open when `starts` were
-    /// taken) are no longer needed.
+    /// The manifest after a snapshot of the running epoch is published. Earlier runs are no longer
+    /// needed, nor are this run's segments before `firstSegments`: for each shard, the segment that
+    /// was open when `starts` was taken.
     public func covered(by header: SnapshotHeader, firstSegments: [UInt32]) -> Manifest {
         let logs = zip(header.starts, firstSegments).map {
             Log(start: $0, end: nil, firstSegment: $1)
@@ -98,8 +99,8 @@ extension Manifest {
             runs: [Run(number: header.epoch.number, salt: header.epoch.salt, logs: logs)])
     }
 
-    /// The logs in the directory that nothing needs any more, once this manifest is written. Those
-    /// who remove them need not succeed, nor sync: what remains is removed at the next start.
+    /// The logs in the directory that nothing needs any more, once this manifest is written. Their
+    /// removal may fail and needs no sync: the next start removes any that remain.
     public func unneeded(_ disk: any Disk) throws(DiskFailure) -> [String] {
         try disk.list(FileNames.logs).filter { name in
             guard let segment = FileNames.parse(name) else { return false }

@@ -7,8 +7,8 @@ import Invariant
 /// again and go back. Two per shard keep both busy.
 @safe
 public final class SnapshotRows: @unchecked Sendable {
-    /// What a block takes before it is compressed. A walk's step may add more than that, and so
-    /// does a single large record.
+    /// The target size of a block before it is compressed. A walk's step may add more than that,
+    /// and so does a single large record.
     public static let bytesTarget = 256 << 10
     static let recordsTarget = 16_384
 
@@ -28,7 +28,7 @@ public final class SnapshotRows: @unchecked Sendable {
 
     public var isEmpty: Bool { records == 0 }
 
-    /// Whether the next record should go into other rows.
+    /// Whether the next record should go into another block.
     public var isFull: Bool {
         fill >= SnapshotRows.bytesTarget || records >= SnapshotRows.recordsTarget
     }
@@ -49,7 +49,7 @@ public final class SnapshotRows: @unchecked Sendable {
         tombstones = 0
         fill = 0
         guard capacity > 4 * SnapshotRows.bytesTarget else { return }
-        // A large value was here, and the next may never come.
+        // The buffer grew for a large value. Shrink it, since another may never come.
         unsafe bytes.deallocate()
         capacity = SnapshotRows.bytesTarget + (128 << 10)
         unsafe bytes = .allocate(byteCount: capacity, alignment: 16)

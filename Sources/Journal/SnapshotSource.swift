@@ -7,7 +7,7 @@ public struct SnapshotSource: Hashable, Sendable {
     /// Bytes of the file.
     public let bytes: Int
 
-    /// Reads both ends of the file. A snapshot that was not finished has no second one.
+    /// Reads the header and the footer. An unfinished snapshot has no footer.
     static func open(_ disk: any Disk) throws(JournalFailure) -> SnapshotSource {
         let file = try asking { () throws(DiskFailure) in
             try disk.open(FileNames.snapshot, forWriting: false)
@@ -52,9 +52,9 @@ public struct SnapshotSource: Hashable, Sendable {
 
     /// Hands the records of one shard of `count` to `body`, tombstones too.
     ///
-    /// With the shard count it was written with, a block belongs to one shard. With another,
-    /// each shard's thread unpacks every block that may have something for it, and skips what
-    /// has another slot. Records may come without their slots where nobody asks for them.
+    /// With the shard count it was written with, a block belongs to one shard. With another, each
+    /// shard's thread unpacks every block that may have something for it, and skips other shards'
+    /// records. Slots may be omitted unless `withSlots` is set.
     public func read(
         _ disk: any Disk, for shard: Int, of count: Int, withSlots: Bool = true,
         _ body: (borrowing LogRecord) -> Void
@@ -104,7 +104,7 @@ public struct SnapshotSource: Hashable, Sendable {
     }
 }
 
-/// Which shards of one count share slots with which of another.
+/// Which shards have slots in common across two different shard counts.
 enum Placement {
     static func meet(old: Int, of before: Int, new: Int, of count: Int) -> Bool {
         (0..<Slot.groups).contains {

@@ -1,8 +1,8 @@
 public import Keyspace
 
-/// The end of a transaction, in the log of the shard that coordinated it. Records carry the
-/// transaction's id as they are made; they count if there is this end of it, and every log reaches
-/// what it says.
+/// A transaction's commit record, in its coordinator's log. The transaction's records carry its id.
+/// They apply only if this record exists and every participant's log reaches the position listed
+/// here.
 ///
 /// ```
 ///  0  u32  bytes of this record
@@ -14,7 +14,7 @@ public import Keyspace
 ///     of each other participant: u64 the position of its last record, u64 its shard
 /// ```
 ///
-/// It takes a position, so that what tells of the transaction can wait for it.
+/// This record takes a position, so that output that reveals the transaction can wait for it.
 public struct TransactionEnd: Hashable, Sendable {
     public struct Participant: Hashable, Sendable {
         public var shard: Int
@@ -28,7 +28,8 @@ public struct TransactionEnd: Hashable, Sendable {
     }
 
     public var id: UInt64
-    /// The other shards that have records of it. Those in the same log come before this one.
+    /// The other shards with records of the transaction. The coordinator's own records precede this
+    /// one in its log.
     public var others: [Participant]
 
     public init(id: UInt64, others: [Participant] = []) {
@@ -37,7 +38,7 @@ public struct TransactionEnd: Hashable, Sendable {
     }
 
     static let kind: UInt8 = 8
-    /// What one takes with no other participants.
+    /// The encoded size with no other participants.
     public static let fixedBytes = 24
     private static let participantBytes = 16
 
@@ -60,7 +61,7 @@ public struct TransactionEnd: Hashable, Sendable {
         }
     }
 
-    /// Nil when the bytes are none.
+    /// Returns nil if the bytes are not a valid end record.
     static func decode(_ bytes: UnsafeRawBufferPointer) -> TransactionEnd? {
         guard let base = bytes.baseAddress, bytes.count >= fixedBytes,
             unsafe base.get(4, UInt8.self) == kind, unsafe base.get(6, UInt16.self) == 0,
@@ -81,13 +82,13 @@ public struct TransactionEnd: Hashable, Sendable {
     }
 }
 
-/// What one log says of transactions, gathered while it is examined: their numbers only, so that
-/// even a log of nothing else takes an eighth of its size.
+/// The transactions found while examining one log. Only numbers are kept, so even for a log full of
+/// transactions this takes an eighth of the log's size.
 struct TransactionsSeen: Sendable {
-    /// Those that have records in this log, a few times perhaps.
+    /// The ids of transactions with records in this log, possibly repeated.
     private(set) var begun: [UInt64] = []
-    /// Of each that ended here: its id, how many other participants, and of each of those the shard
-    /// and the position of its last record.
+    /// For each transaction that ended in this log: its id, the number of other participants, then
+    /// each participant's shard and last position.
     private var ended: [UInt64] = []
 
     mutating func note(_ record: borrowing LogRecord) {
@@ -104,7 +105,7 @@ struct TransactionsSeen: Sendable {
         }
     }
 
-    /// Those that ended here whose every part is there.
+    /// The transactions that ended in this log and have all their parts.
     private func whole(_ reaches: (Int, CommitPosition) -> Bool) -> [UInt64] {
         var whole: [UInt64] = []
         var place = 0
@@ -122,8 +123,8 @@ struct TransactionsSeen: Sendable {
         return whole
     }
 
-    /// The transactions of an epoch that have records, but not all of them, or no end: few, as those
-    /// are what was under way when the run ended.
+    /// The epoch's transactions that lack some records or their end record. There are few: only
+    /// those in flight when the run ended.
     static func undone(_ verdicts: [LogSource.Verdict]) -> Set<UInt64> {
         var whole: [UInt64] = []
         for verdict in verdicts {
@@ -144,8 +145,8 @@ struct TransactionsSeen: Sendable {
     }
 }
 
-/// How a log said in the first of its formats which records belong to a transaction: a head before
-/// them, in the same frame. Logs with it are read for ever; none is written any more.
+/// The first log format marked a transaction's records with this head, placed before them in the
+/// same frame. It stays readable for ever, but is no longer written.
 ///
 /// ```
 ///  0  u32  bytes of this head
@@ -184,7 +185,7 @@ public struct TransactionPart: Hashable, Sendable {
     static let participantBytes = 16
     public static let participantsMax = Slot.shardsMax
 
-    /// Reads a head and how many records belong to it; nil when the bytes are none.
+    /// Reads a head and how many records belong to it; nil when the bytes are invalid.
     static func decode(_ bytes: UnsafeRawBufferPointer) -> (TransactionPart, records: Int)? {
         guard let base = bytes.baseAddress, bytes.count >= fixedBytes,
             unsafe base.get(4, UInt8.self) == kind, unsafe base.get(6, UInt16.self) == 0,

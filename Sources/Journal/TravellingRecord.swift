@@ -1,6 +1,6 @@
 /// Records on their way to another node, in the form that they have in a log.
 extension LogRecord {
-    /// The record's own bytes.
+    /// The encoded record.
     public var travelling: [UInt8] {
         let count = encodedBytes
         return unsafe [UInt8](unsafeUninitializedCapacity: count) { place, used in
@@ -9,7 +9,7 @@ extension LogRecord {
         }
     }
 
-    /// Reads a record that fills `bytes`, which it refers to; nil: they are no record.
+    /// Decodes a record that fills `bytes` and points into them; nil if they are invalid.
     public init?(travelled bytes: UnsafeRawBufferPointer) {
         guard let record = unsafe LogRecord.decode(bytes) else { return nil }
         self = record

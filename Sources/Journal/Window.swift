@@ -1,7 +1,7 @@
 /// A file as it is read from front to back: a piece of it in memory at a time.
 ///
-/// The piece is as large as what is asked for at once, which is never more than the file has: a
-/// length that a damaged file states can't make anybody allocate more than there is to read.
+/// The buffer grows to the largest single read, which never exceeds the file's size. So a corrupt
+/// length cannot cause an allocation larger than the file.
 @safe
 struct Window: ~Copyable {
     private let disk: any Disk

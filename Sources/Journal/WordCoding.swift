@@ -1,8 +1,8 @@
-/// Text in fewer bytes, before zstd sees it: words that come often stand as one or two bytes.
+/// Dictionary coding of text before zstd: frequent words become one or two bytes.
 ///
-/// zstd finds repetitions, but to say where one was takes two to three bytes, and a word of text
-/// hardly takes more. Words of English packed this way, then by zstd, take two thirds of what
-/// zstd alone makes of them, in no more time: it has a third of the bytes to look at.
+/// zstd needs two to three bytes to refer to a repetition, and most words are hardly longer. With
+/// this coding first, English text compresses to two thirds of the size that zstd alone reaches. It
+/// takes no more time, because zstd gets a third of the bytes.
 ///
 /// ```
 /// u16 words, u8 length of each, their bytes: the commonest first; u32 coded bytes, then these:
@@ -12,10 +12,10 @@
 /// 0xFF, byte         a byte from 0x80 on
 /// ```
 ///
-/// A word is two letters of ASCII or more, with the space behind it.
+/// A word is two letters of ASCII or more, with the space that follows.
 @safe
 struct WordCoding: ~Copyable {
-    /// What is larger is mostly one value, and no text.
+    /// Larger input is usually a single value and not text.
     static let bytesMax = 1 << 20
     static let shortWords = 96
     static let wordsMax = shortWords + 31 * 256
@@ -30,7 +30,7 @@ struct WordCoding: ~Copyable {
         var offset: UInt32 = 0
         var count: UInt32 = 0
         var bytes: UInt16 = 0
-        /// Its number among those that are listed, plus one.
+        /// The word's index in the dictionary, plus one.
         var number: UInt16 = 0
     }
 
@@ -67,7 +67,7 @@ struct WordCoding: ~Copyable {
         return at
     }
 
-    /// The place of a word, its own or a free one; -1 when too many are taken.
+    /// The word's slot in the hash table, or a free slot; -1 after too many collisions.
     @inline(__always)
     private func place(_ base: UnsafeRawPointer, _ from: Int, _ count: Int, _ hash: UInt64) -> Int {
         var place = Int(hash >> 40) & (WordCoding.placesMax - 1)
@@ -118,7 +118,7 @@ struct WordCoding: ~Copyable {
         return unsafe write(base, size, into: &room)
     }
 
-    /// Whether what was found in the first bytes promises to save half of what coding has to save.
+    /// Whether the sample promises at least half of the required saving.
     private func isWorthIt(for bytes: Int) -> Bool {
         var saved = 0
         for place in used {
@@ -194,7 +194,8 @@ struct WordCoding: ~Copyable {
 
     // MARK: Decoding
 
-    /// Turns coded bytes back into exactly `size` bytes at `out`; false when they are not that.
+    /// Turns coded bytes back into exactly `size` bytes at `out`; false when they are invalid or
+    /// decode to another size.
     static func decode(
         _ coded: UnsafeRawBufferPointer, into out: UnsafeMutableRawPointer, size: Int
     ) -> Bool {
@@ -224,18 +225,19 @@ struct WordCoding: ~Copyable {
     }
 }
 
-/// What each code stands for: bytes as they are in the same way as words.
+/// The decoding table. Literal bytes and words are looked up in the same way.
 @safe
 private struct Meanings {
-    /// The codes of one byte by that byte, and behind them those of two.
+    /// One-byte codes are indexed by their byte. Two-byte codes start at this index.
     private static let longFrom = 256
     private static let firstOfLong = 0xE0
     private static let count = longFrom + (256 - firstOfLong) * 256
-    /// Of bytes, and of the words behind them.
+    /// The offset of the text area: the 256 literal bytes, then the words.
     private static let textAt = count * 4
     static let bytes = textAt + 256
 
-    /// For each code where its text is, and in the lowest byte how long; zero for what is no code.
+    /// For each code, the offset of its text, with the length in the lowest byte. Zero for an
+    /// invalid code.
     private let places: UnsafeMutablePointer<UInt32>
     private let text: UnsafeRawPointer
 
@@ -266,9 +268,9 @@ private struct Meanings {
         }
     }
 
-    /// As far as there is room to copy more than a word has, so that copying one needs neither loop nor
-    /// call, and four codes can be taken out of eight bytes at a time: words are short, and there
-    /// are millions of them. False when one is no code.
+    /// The fast path, used while there is room to copy past a word's end. It copies a word without
+    /// a loop or a call, and takes four codes from each eight-byte load: words are short, and there
+    /// are millions. Returns false for an invalid code.
     func decodeMost(
         _ coded: UnsafeRawBufferPointer, _ at: inout Int, into out: UnsafeMutableRawPointer,
         _ size: Int, _ to: inout Int
@@ -279,7 +281,7 @@ private struct Meanings {
         let toMax = size - codes * 32
         var place = at
         var made = to
-        // Negative as soon as a code of no length came.
+        // Becomes negative once a code has length zero.
         var lengths = 0
         while place <= atMax, made <= toMax {
             var bits = unsafe base.get(place, UInt64.self)
@@ -287,7 +289,7 @@ private struct Meanings {
             for _ in 0..<codes {
                 let byte = Int(truncatingIfNeeded: bits & 0xFF)
                 let next = Int(truncatingIfNeeded: bits >> 8 & 0xFF)
-                // By arithmetic and not by a branch: which of the two it is can't be foretold.
+                // Branch-free, because short and long codes alternate unpredictably.
                 let isLong = (byte &+ 256 &- Meanings.firstOfLong) &>> 8
                 let more = Meanings.longFrom &- Meanings.firstOfLong &* 256 &+ byte &* 255 &+ next
                 let meaning = unsafe Int(places[byte &+ (more & (0 &- isLong))])

@@ -6,22 +6,22 @@
 /// out when it is needed, from the rules as they are at that moment. No session, stream or message
 /// keeps one.
 
-/// Who asks for a record or changes one. Made when a credential is checked, and sent along with each
-/// command to the shard of the key.
+/// The principal and rights with which a command runs. Created when a credential is checked, and
+/// sent with each command to the key's shard.
 public struct Asker: Hashable, Sendable, BitwiseCopyable {
     public struct Rights: OptionSet, Hashable, Sendable, BitwiseCopyable {
         public let rawValue: UInt32
 
         @inlinable public init(rawValue: UInt32) { self.rawValue = rawValue }
 
-        // Computed: each request asks for some of these, and a constant that another module keeps is read
-        // through a call.
+        // These are computed properties: every request checks some of them, and reading another
+        // module's stored constant costs a call.
         @inlinable public static var admin: Rights { Rights(rawValue: 1) }
-        /// The topics that the credential names open tables with the rule `granted`. Otherwise they only
-        /// narrow what the principal may do.
+        /// The credential's topics give access to tables with the rule `granted`. Without this
+        /// right, the topics only restrict what the principal may do.
         @inlinable public static var opensTopics: Rights { Rights(rawValue: 2) }
-        /// Changes records without an owner, and sees them also in tables whose `read` rule nobody has set.
-        /// Redis clients write such records when they have not logged in: sessions, often.
+        /// May change ownerless records, and may read them even in tables with no explicit `read`
+        /// rule. Redis clients that have not logged in write such records, often for sessions.
         @inlinable public static var ownerless: Rights { Rights(rawValue: 4) }
         /// May write without a user: a Redis client on this machine.
         @inlinable public static var writesAsNobody: Rights { Rights(rawValue: 8) }
@@ -47,7 +47,7 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
         self.grants = grants
     }
 
-    /// Has shown no credential.
+    /// A client that has presented no credential.
     public static let nobody = Asker(.anonymous)
     public static let admin = Asker(.system)
     /// A Redis client on this machine that has not logged in.
@@ -79,7 +79,7 @@ public enum ReadRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     case authenticated
     /// Each user their own records.
     case owner
-    /// Those whose token names the key.
+    /// Clients whose token names the key.
     case granted
     case admin
 }
@@ -90,7 +90,7 @@ public enum WriteRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     case owner
     /// Everybody who is signed in may change every record that has an owner.
     case authenticated
-    /// Those whose token names the key.
+    /// Clients whose token names the key.
     case granted
     case admin
 }
@@ -119,8 +119,8 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
         return readingClosed(asker)
     }
 
-    /// Whether everything that the asker sees of the table is there for everybody to see. Only such
-    /// lists are compressed.
+    /// Whether every record that the asker can read in the table is public. Only such lists are
+    /// compressed.
     public func showsOnlyPublic(to asker: Asker) -> Bool {
         read == .open && reading(asker) == reading(.nobody)
     }
@@ -165,7 +165,7 @@ extension Asker {
     @inlinable var opensTopics: Bool { grants != 0 && rights.contains(.opensTopics) }
 }
 
-/// Whose records of a table are open to somebody.
+/// The owners whose records an asker may access in a table.
 public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
     public let rawValue: UInt8
 
@@ -198,8 +198,8 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
         return contains(whose) && admits(isNamed: isNamed())
     }
 
-    /// Whether the asker may learn at all that there is a record, or none. `isNamed`: does the asker's
-    /// credential name the key, or one that may lie in the part of the table that is asked about?
+    /// Whether the asker may learn if a record exists. `isNamed`: whether the credential names the
+    /// key, or a key that may be in the requested part of the table.
     @inlinable @inline(__always)
     public func admits(isNamed: @autoclosure () -> Bool) -> Bool {
         self != .nothing && (!contains(.onlyNamed) || isNamed())

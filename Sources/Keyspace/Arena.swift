@@ -1,13 +1,13 @@
 import Invariant
 
-/// Where the records of one shard lie: segments that are filled from the front and emptied as
-/// a whole.
+/// The memory for one shard's records: segments that are filled from the front and freed as a
+/// whole.
 ///
-/// A record that grows is written anew at the open end; its old place is garbage until a
-/// cleaner moves what is still alive out of the emptiest segment and gives that segment back.
-/// This bounds fragmentation whatever sizes people choose (a free list by size can't: a shard
-/// full of holes of the wrong size stays full), and makes loading a straight line through
-/// memory. A record too large for that gets segments of its own, given back when it dies.
+/// A record that grows is rewritten at the end of the open segment, and its old block becomes
+/// garbage. The cleaner moves the live records out of the emptiest segment and frees that segment.
+/// This bounds fragmentation for any mix of sizes, which free lists by size cannot do: holes of the
+/// wrong size stay unusable. It also makes loading sequential in memory. A very large record gets
+/// its own segments, which are freed when the record dies.
 @safe
 struct Arena: ~Copyable {
     enum State: UInt8 {
@@ -15,19 +15,20 @@ struct Arena: ~Copyable {
     }
 
     struct Segment {
-        /// Bytes of live records; of a large record's first segment, its bytes in whole pages.
+        /// Bytes of live records. In a large record's first segment: the record's size, rounded up
+        /// to whole pages.
         var live: UInt32
-        /// Bytes filled; of a large record's first segment, how many segments it has.
+        /// Bytes filled. In a large record's first segment: the record's number of segments.
         var fill: UInt32
         /// Links large records that died and whose memory is not all given back yet.
         var next: UInt32
         var state: State
     }
 
-    /// Empty segments kept for the next taker instead of being given back at once.
+    /// How many empty segments are kept for reuse instead of being returned to the kernel.
     static let warmMax = 2
-    /// The first addresses stay unused, so that small `Ref` values can mean other things: 0 is
-    /// nobody, and the expiry wheel marks the heads of its lists with 1...1024.
+    /// The first addresses stay unused, so that small `Ref` values can mean other things: 0 means
+    /// no record, and the expiry wheel marks the heads of its lists with 1...1024.
     static let firstOffset = 16_384
 
     let base: UnsafeMutableRawPointer
@@ -49,7 +50,7 @@ struct Arena: ~Copyable {
     private var warmCount = 0
     /// Large records that died in this call to the keyspace: they can still be read.
     private var deadLarge: UInt32 = 0
-    /// Those that died before it. Their memory is given back bit by bit.
+    /// Large records that died in earlier calls. Their memory is released incrementally.
     private var leavingLarge: UInt32 = 0
 
     /// Bytes of live blocks, large ones in whole pages.
@@ -61,7 +62,7 @@ struct Arena: ~Copyable {
     private var victimOffset = 0
     /// Whether nothing was written of late.
     var isQuiet = false
-    /// Whether a segment gets all its memory when it is taken: it will be full in a moment.
+    /// Whether a new segment is prefaulted, because it is about to be filled.
     var fillsAhead = false
 
     /// `table` is usable zeroed room for `segmentsMax` entries.
@@ -80,12 +81,12 @@ struct Arena: ~Copyable {
         unsafe segments = unsafe table.bindMemory(to: Segment.self, capacity: segmentsMax)
     }
 
-    /// What a table of `count` segments takes.
+    /// The size in bytes of a table of `count` segments.
     static func tableBytes(_ count: Int) -> Int { count * MemoryLayout<Segment>.stride }
 
     // MARK: Accounting
 
-    /// What the records really take of the machine, with garbage, open and warm segments.
+    /// The arena's resident memory, including garbage, open segments and warm segments.
     var residentBytes: Int { (heldSegments + warmCount) * segmentBytes + largeBytes }
 
     /// Bytes held that belong to no live record and can't be written to either.
@@ -98,9 +99,9 @@ struct Arena: ~Copyable {
         segment < 0 ? 0 : segmentBytes - Int(unsafe segments[segment].fill)
     }
 
-    /// Garbage is let grow to a tenth: records that change their sizes at random then cost some
-    /// three or four bytes moved for each byte written, and a fragmented shard takes 10/9 of its
-    /// live bytes. While nothing is written there is time for more.
+    /// Garbage may grow to a tenth. Records that change size at random then cost three or four
+    /// bytes moved per byte written, and a fragmented shard takes 10/9 of its live bytes. While
+    /// there are no writes, the cleaner has time to clean more.
     var wantsCleaning: Bool {
         let share = isQuiet ? Arena.quietGarbageShare : Arena.garbageShare
         return victim >= 0
@@ -113,11 +114,11 @@ struct Arena: ~Copyable {
     /// Segments left in the address space.
     private var spareSegments: Int { segmentsMax - used + freeCount }
 
-    /// Writes leave these to the cleaner: without a segment to move records to it could never
-    /// free another.
+    /// Segments reserved for the cleaner. It needs a segment to move records to before it can free
+    /// another.
     static let cleanerReserve = 2
 
-    // MARK: Taking and leaving room
+    // MARK: Allocating and freeing
 
     /// Whether a block fits into the segment that is written to.
     mutating func fits(_ bytes: Int) -> Bool { bytes <= largeFrom && room(writing) >= bytes }
@@ -129,7 +130,8 @@ struct Arena: ~Copyable {
         return canHold(warmCount > 0 ? 0 : segmentBytes, limit: limit)
     }
 
-    /// Whether so many more bytes stay within `limit`. Memory that is needed is given back at once.
+    /// Whether `bytes` more bytes stay within `limit`. Releases the memory of dead large records at
+    /// once if it is needed.
     private mutating func canHold(_ bytes: Int, limit: Int) -> Bool {
         while leavingLarge != 0, residentBytes + bytes > limit { giveBackLarge(Int.max) }
         return residentBytes + bytes <= limit
@@ -168,7 +170,7 @@ struct Arena: ~Copyable {
             && end + new - old <= segmentBytes && new <= largeFrom
     }
 
-    /// Makes it longer, if it can be.
+    /// Extends a block in place, if possible.
     mutating func extend(_ ref: Ref, from old: Int, to new: Int, limit: Int) -> Bool {
         guard canExtend(ref, from: old, to: new, limit: limit) else { return false }
         let segment = (Int(ref) << 3) >> shift
@@ -189,8 +191,8 @@ struct Arena: ~Copyable {
         (bytes + Pages.pageBytes - 1) & ~(Pages.pageBytes - 1)
     }
 
-    /// A block is no longer needed. Its bytes stay readable until the next `retireLarge` or
-    /// `releaseVictim`, which is what lets a change be told after it was made.
+    /// Marks a block as dead. Its bytes stay readable until the next `retireLarge` or
+    /// `releaseVictim`, so a change can be published after it was made.
     mutating func markDead(_ ref: Ref, _ record: Record) {
         let segment = (Int(ref) << 3) >> shift
         if unsafe segments[segment].state == .large {
@@ -221,7 +223,7 @@ struct Arena: ~Copyable {
 
     // MARK: Emptying
 
-    /// The large records that died can't be read any more. `giveBackLarge` takes their memory.
+    /// Ends read access to dead large records. `giveBackLarge` then releases their memory.
     mutating func retireLarge() {
         while deadLarge != 0 {
             let first = Int(deadLarge)
@@ -242,7 +244,8 @@ struct Arena: ~Copyable {
             let first = Int(leavingLarge)
             let bytes = Int(unsafe segments[first].live)
             let part = min(bytes, left)
-            // From the end on: the head says that the record is dead, as long as its place is taken.
+            // Release from the end: the header must mark the record as dead for as long as its
+            // segments are allocated.
             unsafe Region.giveBack(base + first << shift + bytes - part, part)
             unsafe segments[first].live = UInt32(truncatingIfNeeded: bytes - part)
             largeBytes -= part
@@ -274,8 +277,8 @@ struct Arena: ~Copyable {
         return best >= 0
     }
 
-    /// The next block of the victim that is alive, and the bytes passed over to find it (never
-    /// much more than `budget`); a ref of 0 when there was none.
+    /// Returns the victim's next live block (ref 0 if none was found) and the bytes skipped to find
+    /// it, which are never much more than `budget`.
     mutating func nextSurvivor(budget: Int) -> (ref: Ref, passed: Int) {
         let end = Int(unsafe segments[victim].fill)
         if unsafe segments[victim].live == 0 { victimOffset = end }
@@ -286,13 +289,13 @@ struct Arena: ~Copyable {
             let bytes = record.blockBytes
             victimOffset += bytes
             if !record.isDead { return (Ref(truncatingIfNeeded: offset >> 3), passed + bytes) }
-            // Passing over the dead costs a look at each, not their bytes.
+            // Skipping a dead block has a fixed cost, whatever its size.
             passed += 32
         }
         return (0, passed)
     }
 
-    /// The survivor just named could not be moved: it is next again.
+    /// Steps back over a survivor that could not be moved, so `nextSurvivor` returns it again.
     mutating func stepBack(over bytes: Int) { victimOffset -= bytes }
 
     var isVictimEmpty: Bool { victimOffset >= Int(unsafe segments[victim].fill) }
@@ -373,7 +376,7 @@ struct Arena: ~Copyable {
         used += missing
         freeCount += missing
         if used > opened {
-            // Opening costs a system call, not memory: at least 4 MiB at once.
+            // Opening costs a system call but no memory, so open at least 4 MiB at a time.
             let stride = max(missing, (4 << 20) >> shift)
             let until = min(max(used, opened + stride), segmentsMax)
             guard unsafe Region.open(base + opened << shift, (until - opened) << shift) else {
@@ -387,8 +390,8 @@ struct Arena: ~Copyable {
     }
 
     private mutating func allocateLarge(_ bytes: Int, limit: Int) -> Ref {
-        // Half as much again of addresses, where there are enough: they take no memory until the block
-        // grows into them.
+        // Reserve 50% more address space if enough is left. It takes no memory until the block
+        // grows into it.
         let least = (bytes + segmentBytes - 1) >> shift
         let roomy = (bytes + bytes / 2 + segmentBytes - 1) >> shift
         if spareSegments / 4 < roomy { giveBackLarge(Int.max) }
@@ -396,7 +399,8 @@ struct Arena: ~Copyable {
         let resident = Arena.wholePages(bytes)
         guard canHold(resident, limit: limit), spareSegments >= count + Arena.cleanerReserve
         else { return 0 }
-        // As much goes as comes, so large records that are written again and again never pile up.
+        // Each allocation also releases dead records, so rewriting large records never piles up
+        // memory.
         giveBackLarge(2 * resident)
         let first = firstFree(run: count)
         guard first >= 0 else { return 0 }
@@ -423,7 +427,7 @@ extension Arena {
             let end: Int
             switch entry.state {
             case .free, .freeWarm, .largeRest: continue
-            // The first block is all there is.
+            // A large segment holds only one block.
             case .large: end = 1
             case .open, .closed: end = Int(entry.fill)
             }
@@ -437,8 +441,8 @@ extension Arena {
         }
     }
 
-    /// Walks every block and checks that the counters say what is there; for the audit.
-    /// Calls `visit` with each live record.
+    /// Walks every block and checks that the counters match the contents; for the audit. Calls
+    /// `visit` with each live record.
     func audit(_ visit: (Ref, Record) -> Void) {
         var liveSeen = 0
         var held = 0

@@ -1,6 +1,6 @@
 import Invariant
 
-/// Checking the whole against itself, for tests: it takes as long as there are records.
+/// Consistency checks for tests. Their cost is linear in the number of records.
 extension Keyspace {
     /// Stops the process when index, arena, listings, wheel or counters disagree.
     public func audit() {

@@ -1,10 +1,10 @@
 import Glibc
 
-/// Replacing a part of a value that is bytes: in place where its block has room. So an append costs what
-/// it appends, however long the value is.
+/// Splices into byte values, in place if the block has room. The cost of an append depends on the
+/// appended bytes, not on the value's length.
 extension Keyspace {
-    /// Carries out `command.splice` on the key's bytes. The caller has checked that there are some, and
-    /// that the splice lies within them.
+    /// Applies `command.splice` to the key's byte value. The caller has checked that the value
+    /// exists and that the splice is in range.
     mutating func spliceBytes(_ command: borrowing Command, at now: Int64) -> Reply {
         let splice = command.splice
         let before = get(command.key, at: now)?.valueCount ?? 0
@@ -45,14 +45,14 @@ extension Keyspace {
         let new = unsafe head.blockBytes(key.bytes.count, count)
         // A record that was written once has no room for a second stamp.
         let mayStay = growth >= 0 && live.has(Record.Flag.created)
-        // Cleaning gives back what the changes of this call name, so it comes before the first of them.
-        // It moves no large block: `live` stays where it is.
+        // Cleaning frees memory that this call's changes point to, so it must run before the first
+        // change. It moves no large block, so `live` stays valid.
         if settings.memoryBytesMax > 0, arena.isLarge(ref),
             !mayStay || !arena.canExtend(ref, from: old, to: new, limit: writeLimit)
         {
             cleanForRoom(new)
         }
-        // Only now is it certain what lies behind the block: a tombstone made here may.
+        // Make room before extending: `makeRoom` may put a tombstone right after the block.
         guard makeRoom(new - old, in: live.table, sparing: ref) else { return nil }
         if mayStay, extend(ref, from: old, to: new) {
             let tail = count - splice.place - inserted
@@ -84,16 +84,16 @@ extension Keyspace {
         return copy == 0 ? nil : records[copy]
     }
 
-    /// Makes a record's block longer where it is. False: it can't be.
+    /// Extends a record's block in place. Returns false if that is not possible.
     private mutating func extend(_ ref: Ref, from old: Int, to new: Int) -> Bool {
-        // Only a large block takes more of the machine as it grows.
+        // Only a large block uses more resident memory as it grows.
         let limit = arena.isLarge(ref) ? writeLimit : Int.max
         return arena.extend(ref, from: old, to: new, limit: limit)
     }
 }
 
 extension Record {
-    /// Writes the value with a change made elsewhere.
+    /// Copies the value to `start` with the splice applied.
     fileprivate func copyValue(with splice: ListSplice, to start: UnsafeMutableRawPointer) {
         let old = unsafe value
         let inserted = unsafe splice.inserted.count

@@ -14,8 +14,8 @@ struct Clearing {
 /// Until a record is removed, every lookup treats it as absent. A write to its key removes it first, as
 /// it does with an expired record. So versions continue, and the deletion is published before the write.
 extension Keyspace {
-    /// Deletes what a table has at once. `stamp` is that of a write made just now: no record of the
-    /// table has a later one.
+    /// Deletes all records of a table at once. `stamp` must be that of a write made just now, so
+    /// that no record of the table has a later one.
     public mutating func clear(_ table: TableNumber, upTo stamp: Stamp) {
         let count = count(of: table)
         guard count > 0 else { return }
@@ -28,11 +28,11 @@ extension Keyspace {
         isClearing = true
     }
 
-    /// How many tables were cleared and are not done with.
+    /// The number of clearings still in progress.
     public var clearingsCount: Int { clearings.count }
 
-    /// Takes out up to `budget` records of the table that was cleared first. True: it is done with, and
-    /// the next call goes on with the next table.
+    /// Removes up to `budget` records of the oldest clearing. Returns true if that clearing is
+    /// finished; the next call then starts on the next one.
     public mutating func takeOutCleared(budget: Int, at now: Int64) -> Bool {
         begin(expecting: 0)
         var left = min(budget, Keyspace.removalsPerCallMax)
@@ -46,7 +46,7 @@ extension Keyspace {
         return true
     }
 
-    /// Takes out a record of the first cleared table that has any. False: none has.
+    /// Removes one record from the first clearing that has any. Returns false if there is none.
     mutating func takeOutNextCleared(at now: Int64) -> Bool {
         guard let first = clearings.first(where: { $0.count > 0 }) else { return false }
         let place = unsafe first.listing.seek(
@@ -65,8 +65,8 @@ extension Keyspace {
         note(.deleted, tombstone, version: version, stamp: stamp)
     }
 
-    /// Lets go of what a clearing had not yet taken out when its run ended, and logs nothing: the files
-    /// say that the table was cleared. `isMeant` tells which records the clearing was about.
+    /// Drops the records that a clearing had not yet removed when its run ended. Logs nothing,
+    /// because the files already record the clearing. `isMeant` selects the records that it covers.
     public mutating func resumeClearing(
         _ table: TableNumber, upTo stamp: Stamp, _ isMeant: (Record) -> Bool
     ) {

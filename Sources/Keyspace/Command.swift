@@ -1,12 +1,13 @@
-/// Who acts: the interned number of a name, or one of two that have none. 24 bits.
+/// The identity behind a command: the interned number of a name, or one of two built-in values. 24
+/// bits.
 public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
     public var rawValue: UInt32
 
     @inlinable public init(rawValue: UInt32) { self.rawValue = rawValue }
 
-    /// Nobody in particular. What nobody owns anybody may overwrite.
+    /// No user. This is the owner of ownerless records.
     public static let anonymous = Principal(rawValue: 0)
-    /// The node itself, and its admin: may overwrite whatever is there. Owners stay.
+    /// The node itself and its admin. May overwrite any record; the record keeps its owner.
     public static let system = Principal(rawValue: 1)
     /// Names are numbered from here.
     public static let firstNamed: UInt32 = 2
@@ -16,8 +17,7 @@ public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
 /// Names a record: its table, its key and their hash.
 ///
 /// The bytes are the caller's and have to stay valid for the call they are handed to. The hash
-/// comes from `KeyHash`, so that a pipeline can ask for its records early and nobody hashes
-/// twice.
+/// comes from `KeyHash`, so that a pipeline can prefetch its records and no key is hashed twice.
 @safe
 public struct Key {
     public var table: TableNumber
@@ -63,14 +63,14 @@ public struct Value {
     }
 }
 
-/// What becomes of a record's expiry with a write.
+/// How a write changes a record's expiry.
 public enum Expiry: Equatable, Sendable, BitwiseCopyable {
-    /// It lives on for ever (and loses the expiry it had).
+    /// The record never expires, and loses any expiry that it had.
     case never
-    /// It keeps what it had.
+    /// The record keeps its expiry.
     case keep
-    /// It stops being visible at this time, in milliseconds since 1970. A time that is past
-    /// is carried out as any other: the record is written, and gone at once.
+    /// The record expires at this time, in milliseconds since 1970. A time in the past is allowed:
+    /// the record is written and expires at once.
     case at(Int64)
 }
 
@@ -79,11 +79,11 @@ public enum Condition: Equatable, Sendable, BitwiseCopyable {
     case none
     /// There is no record (`If-None-Match: *`, NX).
     case absent
-    /// There is one (`If-Match: *`, XX).
+    /// The record exists (`If-Match: *`, XX).
     case present
-    /// There is one of this version (`If-Match: "3"`).
+    /// The record exists with this version (`If-Match: "3"`).
     case version(UInt64)
-    /// There is one of this version and stamp (`If-Match` with our ETag).
+    /// The record exists with this version and stamp (`If-Match` with our ETag).
     case exactly(UInt64, Stamp)
 }
 
@@ -102,7 +102,7 @@ public struct Command {
         case delete
         /// Gives a record another expiry and leaves its value alone.
         case expire
-        /// Counts a look at a record without reading it (TOUCH).
+        /// Marks a record as used without reading it (TOUCH).
         case touch
         /// Changes a part of a list, or of bytes where `value.kind` says so; see `ListSplice`.
         case splice
@@ -112,14 +112,14 @@ public struct Command {
 
     public var kind: Kind
     public var key: Key
-    /// Who owns what is made by it.
+    /// The owner of a record that the command creates.
     public var principal: Principal
-    /// Whose records it may change. The table's rules say so: `TableRules.writing`.
+    /// Whose records the command may change, as given by `TableRules.writing`.
     public var reach: OwnerSet
     public var value: Value
     public var expiry: Expiry
     public var condition: Condition
-    /// It completes what an earlier write began. A refusal would lose data, so no quota stops it.
+    /// The command completes an earlier write. Refusing it would lose data, so quotas do not apply.
     public var isSequel = false
     public var splice = ListSplice.none
 
@@ -139,14 +139,14 @@ public struct Command {
 }
 
 /// The number of a logged change in its shard's sequence. A reply to a write, and the change
-/// itself, leave only when the journal says that their position is safe. 0 is before all.
+/// itself, leave only when the journal says that their position is safe. 0 precedes all positions.
 public typealias CommitPosition = UInt64
 
 /// What a shard answers: plain data.
 @safe
 public struct Reply {
     public enum Status: UInt8, Sendable {
-        /// `record` is it; for `count`, `number` is.
+        /// The result is in `record`, or in `number` for `count`.
         case found
         /// There is no such record.
         case missing
@@ -158,7 +158,7 @@ public struct Reply {
         case deleted
         /// Another principal owns the record.
         case notOwner
-        /// The condition didn't hold; `record` is what stands there, if anything.
+        /// The condition failed. `record` is the current record, if any.
         case conditionFailed
         /// The memory limit is reached and nothing may or could be evicted (507, `-OOM`).
         case outOfMemory
@@ -166,7 +166,8 @@ public struct Reply {
         case overQuota
         /// The key or the value is longer than can be stored.
         case tooLarge
-        /// The log can't take it, so it was not carried out. Said by the shard, not the keyspace.
+        /// The log cannot accept the write, so it was not applied. The shard sets this status, not
+        /// the keyspace.
         case unwritable
     }
 
@@ -176,7 +177,7 @@ public struct Reply {
     public var status: Status
     /// Good until the next call that changes the keyspace.
     public var record: Record?
-    /// Of a write: where it stands in the log.
+    /// For a write: its position in the log.
     public var position: CommitPosition
     public var number: Int
 
@@ -191,7 +192,7 @@ public struct Reply {
     }
 }
 
-/// Something that happened to a record: what is logged, replicated and told to subscribers.
+/// A change to a record. Changes are logged, replicated and published to subscribers.
 ///
 /// Changes are results, not commands: applying one by its stamp, once or twice, gives the same
 /// record.
@@ -207,8 +208,8 @@ public struct Change {
     public var stamp: Stamp
     /// 0 for an expiry: it follows from the record's absolute time and is not logged.
     public var position: CommitPosition
-    /// The key, and of an update the whole record. Good until the next call that changes the
-    /// keyspace.
+    /// Holds the key and, for an update, the whole record. Valid until the next call that changes
+    /// the keyspace.
     public var record: Record
 
     /// Whether the key had no record before. An update without a position only removes expired fields.

@@ -1,13 +1,12 @@
 import Invariant
 
-/// Which records fall due when: a hierarchical timing wheel of doubly linked lists whose links
-/// lie in the records themselves.
+/// Schedules record expiries: a hierarchical timing wheel of doubly linked lists whose links are
+/// stored in the records.
 ///
 /// A record with an expiry stands in exactly one list, so overwriting a key with a new expiry a
-/// million times leaves nothing behind, and a million records due in the same second are one
-/// list that is worked off a few at a time. Four levels of 256 lists: ticks of 16 ms, then 4 s,
-/// 17 min and 3 days; what lies further ahead than two years waits in the last list and is
-/// looked at again.
+/// million times leaves nothing behind, and a million records due in the same second are one list
+/// that is worked off a few at a time. Four levels of 256 lists: ticks of 16 ms, then 4 s, 17 min
+/// and 3 days; a record due in more than two years waits in the last list and is rescheduled later.
 @safe
 struct ExpiryWheel: ~Copyable {
     static let tickShift: Int64 = 4
@@ -33,7 +32,7 @@ struct ExpiryWheel: ~Copyable {
 
     /// Puts a record with an expiry into the list it belongs to.
     mutating func link(_ ref: Ref, _ records: RecordSpace) {
-        // An empty wheel stands wherever it was left: it begins at the record's own time.
+        // An empty wheel's tick may be stale, so restart it at the record's timestamp.
         if count == 0 { tick = records[ref].timestamp >> ExpiryWheel.tickShift }
         enlist(ref, records)
     }
@@ -62,7 +61,7 @@ struct ExpiryWheel: ~Copyable {
         count -= 1
     }
 
-    /// The record moved, links and all; its neighbours have to know.
+    /// Updates the neighbours' links after a record has moved.
     mutating func moved(_ new: Ref, _ records: RecordSpace) {
         let record = records[new]
         let next = record.wheelNext
@@ -75,13 +74,13 @@ struct ExpiryWheel: ~Copyable {
         }
     }
 
-    // MARK: Working off
+    // MARK: Processing due records
 
     /// The next record that is due, still linked: the caller takes it out. 0 when there is none
     /// or the budget of steps is used up.
     ///
-    /// A clock that stepped back takes the wheel with it: lists are then met too early, never too
-    /// late, and a record met early is put where it belongs.
+    /// If the clock steps back, so does the wheel. Lists are then visited too early, never too
+    /// late. A record that is not yet due is moved to its proper list.
     mutating func due(at now: Int64, _ records: RecordSpace, budget: inout Int) -> Ref {
         let nowTick = max(0, now) >> ExpiryWheel.tickShift
         tick = count == 0 ? nowTick : min(tick, nowTick)
@@ -120,8 +119,9 @@ struct ExpiryWheel: ~Copyable {
             let current = tick >> shift
             for ahead in 0..<Int64(256) {
                 guard unsafe heads[level << 8 | Int((current + ahead) & 255)] != 0 else { continue }
-                // The list of the span we stand in was dealt out when we entered it: what it
-                // holds is for its next lap. Not yet so at the span's first tick.
+                // The current span's list was redistributed when the wheel entered the span, so its
+                // records belong to the next lap. At the span's first tick this has not happened
+                // yet.
                 let isEntered = tick & (1 << shift - 1) != 0
                 let laps = ahead == 0 && isEntered ? 256 : ahead
                 earliest = min(earliest, (current + laps) << shift + 1)
@@ -153,8 +153,8 @@ struct ExpiryWheel: ~Copyable {
             if unsafe heads[Int(next & 255)] != 0 { return next }
             next += 1
         }
-        // A level's lists open where the bits below it are all zero: with nothing on the levels
-        // below, nothing happens before.
+        // A level's lists become due at ticks whose lower bits are all zero. If the lower levels
+        // are empty, there is no work before such a tick.
         var level = 1
         while level + 1 < ExpiryWheel.levels, isEmpty(level - 1), isEmpty(level) { level += 1 }
         return (tick | (1 << Int64(level * 8) - 1)) + 1

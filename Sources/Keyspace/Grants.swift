@@ -3,15 +3,16 @@ import Invariant
 
 /// The topics that a credential names, packed so that a check reads a few words and allocates nothing.
 ///
-/// A topic is `table/key`, or the beginning of one with `*` behind it: `devices/lamp` is one key,
-/// `rooms/7/*` are all keys of `rooms` that begin with `7/`, `*` is everything. A star anywhere else is a
-/// character like any other: keys may contain it. In the space of one user a topic is the key alone, because
-/// its table has no name that anybody sees: the functions below get an empty one then.
+/// A topic is `table/key`, or a prefix of that followed by `*`: `devices/lamp` is one key,
+/// `rooms/7/*` are all keys of `rooms` that begin with `7/`, `*` is everything. A star anywhere
+/// else is a character like any other: keys may contain it. In the space of one user a topic is the
+/// key alone, because its table has no visible name. The functions below then get an empty table
+/// name.
 public struct Grants: Equatable, Hashable, Sendable {
-    /// What a topic is named for.
+    /// The access that a topic grants.
     public enum Use: UInt8, Sendable, BitwiseCopyable { case read = 1, write = 2 }
 
-    /// Two bytes for the length of the text, one for the use, one for whether it is only a beginning; then
+    /// Two bytes for the length of the text, one for the use, one for whether it is a prefix; then
     /// the text.
     public private(set) var bytes: [UInt8] = []
 
@@ -28,7 +29,7 @@ public struct Grants: Equatable, Hashable, Sendable {
         bytes.append(contentsOf: topic.prefix(count))
     }
 
-    /// Whether one of the topics in `packed` is this key, or a beginning of it.
+    /// Whether one of the topics in `packed` is this key, or a prefix of it.
     public static func name(
         _ packed: UnsafeRawBufferPointer, _ use: Use, table: UnsafeRawBufferPointer,
         key: UnsafeRawBufferPointer
@@ -40,8 +41,8 @@ public struct Grants: Equatable, Hashable, Sendable {
         }
     }
 
-    /// Whether one of the topics may be a key of the table that begins with `prefix`. It lets somebody list
-    /// a table or subscribe to a part of it, of which they then get the keys that are named.
+    /// Whether any topic could match a key of the table that starts with `prefix`. If so, the
+    /// client may list or subscribe to that range, and receives only the keys that its topics name.
     public static func touch(
         _ packed: UnsafeRawBufferPointer, _ use: Use, table: UnsafeRawBufferPointer,
         prefix: UnsafeRawBufferPointer
@@ -79,7 +80,7 @@ public struct Grants: Equatable, Hashable, Sendable {
         table.count == 0 ? 0 : table.count + 1
     }
 
-    /// Whether the topic and `table/key` are the same as far as both go.
+    /// Whether the topic and `table/key` are equal up to the length of the shorter one.
     @inline(__always)
     private static func isCommon(
         _ topic: UnsafeRawBufferPointer, _ table: UnsafeRawBufferPointer,

@@ -52,7 +52,7 @@ struct Index: ~Copyable {
         unsafe scratch.deallocate()
     }
 
-    /// What the index takes besides its pages.
+    /// The index's size in bytes, without its pages.
     var directoryBytes: Int { 4 << depth + Pages.pageBytes }
 
     // MARK: Looking up
@@ -76,7 +76,7 @@ struct Index: ~Copyable {
         return 0
     }
 
-    /// Has the line fetched that a lookup of this hash begins with.
+    /// Prefetches the first cache line that a lookup of this hash reads.
     @inline(__always)
     func fetchBucket(_ hash: UInt64) {
         unsafe nt_prefetch(page(of: hash) + Index.home(hash) << 6)
@@ -84,16 +84,17 @@ struct Index: ~Copyable {
 
     private static let linesFetched = 8
 
-    /// Has the lines fetched of the record that this hash most likely belongs to, and answers which
-    /// that is; 0 where the bucket has none. Its key was not looked at.
+    /// Prefetches the record that most likely has this hash, and returns its ref, or 0 if the
+    /// bucket has no candidate. Does not compare the key.
     @inline(__always)
     func fetchRecord(_ hash: UInt64) -> Ref {
         let line = unsafe page(of: hash) + Index.home(hash) << 6
         let hits = unsafe Index.hits(line, Index.pattern(hash))
         guard hits != 0 else { return 0 }
         let ref = unsafe Index.ref(line, Index.slot(hits))
-        // The lines of most records, as many as the processor has under way at once anyhow. It notices a
-        // longer one by itself, but only when that is read.
+        // Prefetch enough cache lines for most records, as many as the processor can have in
+        // flight. It prefetches the rest of a longer record by itself, but only once that record is
+        // read.
         fetch(ref)
         return ref
     }
@@ -132,8 +133,8 @@ struct Index: ~Copyable {
 
     // MARK: Changing
 
-    /// Takes the pages that so many records need at least, which saves splitting the few there are
-    /// again and again. Only while there is no record.
+    /// Preallocates the minimum number of pages for `records` records, to avoid repeated splits.
+    /// Has an effect only on an empty index.
     mutating func expect(_ records: Int, _ pages: inout Pages) {
         guard count == 0, depth == 1 else { return }
         var wanted = depth
@@ -157,7 +158,7 @@ struct Index: ~Copyable {
         count += 1
     }
 
-    /// The record moved.
+    /// Updates the ref of a record that has moved.
     mutating func replace(_ hash: UInt64, _ old: Ref, with new: Ref) {
         let place = unsafe locate(hash, old)
         unsafe place.storeBytes(of: new, as: Ref.self)
@@ -190,7 +191,7 @@ struct Index: ~Copyable {
 
     // MARK: Walking
 
-    /// How many records ahead of the one that is visited are fetched.
+    /// How many records ahead a walk prefetches.
     private static let fetchedAhead = 6
 
     /// Visits every record of the page that `cursor` falls into and moves the cursor to the
@@ -206,7 +207,7 @@ struct Index: ~Copyable {
             refs[count] = $0
             count += 1
         }
-        // The records lie anywhere: read one by one each would be a wait for memory.
+        // The records are scattered: without prefetching, each would be a cache miss.
         for place in 0..<count {
             if place + Index.fetchedAhead < count { fetch(refs[place + Index.fetchedAhead]) }
             visit(refs[place])
@@ -254,7 +255,7 @@ struct Index: ~Copyable {
         return pageCount
     }
 
-    /// Some records that lie together by chance, starting anywhere; for sampling.
+    /// Visits the records of a few adjacent buckets at a random position, for sampling.
     func sample(_ random: UInt64, _ visit: (Ref) -> Void) {
         let page = unsafe page(of: random)
         let first = Index.home(random)
@@ -327,8 +328,8 @@ struct Index: ~Copyable {
         pages.givePage(mine)
     }
 
-    /// Rehashing a page reads some hundreds of records from all over the arena: asking for all
-    /// of them first lets the processor wait for many at once.
+    /// Rehashing a page reads hundreds of records from all over the arena. Touching them all first
+    /// lets the cache misses overlap.
     private func warmScratch() {
         var seen: UInt8 = 0
         unsafe Index.each(scratch) { seen &+= records[$0].recency }
@@ -438,8 +439,7 @@ struct Index: ~Copyable {
         }
     }
 
-    /// One record fewer went past these buckets. A count that reached 255 stays: it is no longer
-    /// known.
+    /// Decrements the overflow counts of these buckets. A count of 255 is saturated and stays.
     private static func passBack(_ page: UnsafeMutableRawPointer, from: Int, to end: Int) {
         var bucket = from
         while bucket != end {

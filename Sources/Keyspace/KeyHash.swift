@@ -48,7 +48,7 @@ public struct KeyHash: Sendable, BitwiseCopyable {
                     word(offset) ^ secret1, word(offset + 8) ^ state)
                 offset += 16
             }
-            // The last sixteen bytes or fewer; they may overlap what was already taken in.
+            // The last sixteen bytes or fewer; they may overlap bytes already hashed.
             first = word(count >= 16 ? count - 16 : 0)
             last = word(count - 8)
         } else if count >= 4 {

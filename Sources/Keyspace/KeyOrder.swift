@@ -1,20 +1,20 @@
-/// Puts many records of one table in the order of their keys at once.
+/// Sorts many records of one table by key.
 ///
-/// Reading a key costs a wait for memory, so as few as possible are read: eight bytes of each stand
-/// beside its ref, those behind what all keys share, and are sorted as numbers, by their digits and in
-/// place. Only keys with the same eight bytes are looked at again, by the next eight.
+/// Reading a key is a cache miss, so the sort reads as few as possible. Each entry holds a ref and
+/// the eight key bytes after the common prefix. An in-place radix sort orders the entries by these
+/// bytes. Only keys that tie are read again, for their next eight bytes.
 @safe
 struct KeyOrder {
     struct Entry {
-        /// What orders the entry. While records are collected: the first eight bytes of the key.
+        /// The sort key. While records are collected: the first eight bytes of the key.
         var head: UInt64
-        /// While records are collected: the eight bytes behind.
+        /// While records are collected: the next eight bytes of the key.
         var more: UInt64
         var ref: Ref
         var table: TableNumber
     }
 
-    /// So few are sorted by comparing them.
+    /// Ranges up to this size use a comparison sort.
     private static let fewMax = 24
 
     private let records: RecordSpace
@@ -31,7 +31,8 @@ struct KeyOrder {
             unsafe mores |= entries[place].more ^ first.more
         }
         if heads | mores == 0 { return unsafe sort(entries, behind: shared(entries)) }
-        // Where keys are shorter than what they share, that is zeros, which order as if they were there.
+        // Keys shorter than the common prefix are padded with zeros, which sort like real zero
+        // bytes.
         let skip = heads.leadingZeroBitCount / 8
         let bits = UInt64(skip * 8)
         for place in entries.indices {
@@ -43,7 +44,7 @@ struct KeyOrder {
         unsafe sortTies(entries, behind: skip)
     }
 
-    /// How many bytes all keys begin with: sixteen at least, or what stands for them.
+    /// The length of the keys' common prefix: at least sixteen bytes, counting zero padding.
     private func shared(_ entries: UnsafeMutableBufferPointer<Entry>) -> Int {
         let first = unsafe records[entries[0].ref]
         var count = max(16, first.keyCount)
@@ -63,7 +64,7 @@ struct KeyOrder {
         unsafe sortTies(entries, behind: skip)
     }
 
-    /// Orders what has the same head, eight bytes behind `skip`.
+    /// Sorts each run of entries with equal heads. A head is the eight key bytes after `skip`.
     private func sortTies(_ entries: UnsafeMutableBufferPointer<Entry>, behind skip: Int) {
         var start = 0
         while start < entries.count {
@@ -82,9 +83,9 @@ struct KeyOrder {
         }
     }
 
-    /// Of entries with the same heads, brings to the front those whose keys go no further, the shorter
-    /// first, and answers how many there are. They differ in how many zeros they end with, so
-    /// there are nine at most.
+    /// Among entries with equal heads, moves those whose keys end by `end` to the front, shortest
+    /// first, and returns their count. They differ only in their number of trailing zeros, so there
+    /// are at most nine.
     private func sortEnded(_ entries: UnsafeMutableBufferPointer<Entry>, by end: Int) -> Int {
         var ended = 0
         for place in entries.indices
@@ -124,8 +125,8 @@ struct KeyOrder {
             }
             for digit in 0..<256 {
                 while next[digit] < ends[digit] {
-                    // Follows the entry to its place, and what is there to its own, until one comes
-                    // back to where this began.
+                    // Move the entry to its bucket, then the entry that it displaced, until the
+                    // cycle returns here.
                     let place = next[digit]
                     var entry = unsafe entries[place]
                     var home = KeyOrder.digit(entry, shift)
@@ -171,7 +172,7 @@ struct KeyOrder {
 }
 
 extension Record {
-    /// Eight bytes of the key as a number that orders as they do; missing ones count as zero.
+    /// Eight bytes of the key as an integer with the same sort order. Missing bytes count as zero.
     @inline(__always)
     func head(behind skip: Int) -> UInt64 { unsafe Record.head(of: key, behind: skip) }
 
@@ -188,7 +189,7 @@ extension Record {
         return head << UInt64(64 - left * 8)
     }
 
-    /// How many bytes this key and another both begin with, of the first `most`.
+    /// The length of the common prefix of this key and another, up to `most`.
     @inline(__always)
     fileprivate func keyPrefix(sharedWith other: Record, atMost most: Int) -> Int {
         let mine = unsafe key

@@ -2,13 +2,13 @@ import Invariant
 
 /// What happens to a write when the memory limit is reached.
 public enum Eviction: UInt8, Sendable {
-    /// It is refused; reads go on.
+    /// The write is refused; reads still work.
     case none
-    /// Records that were not used for long make room.
+    /// The least recently used records are evicted.
     case lru
 }
 
-/// The address space a shard asks for was refused; the remedy stands in the description.
+/// The address space a shard asks for was refused; `description` gives the remedy.
 public struct ReservationRefused: Error, CustomStringConvertible {
     public let bytes: Int
     public let errno: Int32
@@ -26,9 +26,9 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 /// seed are arguments, so a test or a simulation can drive it through a year in a second. It is
 /// owned by one thread and has no locks.
 ///
-/// A call that changes something begins by letting go of what the call before left readable,
-/// so every `Record` a caller holds is good until then and no longer. What a call changed stands
-/// in `change(0..<changeCount)` afterwards. Work that could pile up (expired records, garbage,
+/// Each modifying call first releases the memory that the previous call left readable. So a
+/// `Record` is valid only until the next modifying call. A call's changes are in
+/// `change(0..<changeCount)` afterwards. Work that could pile up (expired records, garbage,
 /// tombstones) is done in bounded steps: a few with every write, the rest in `tend`, which the
 /// shard's loop calls once a turn.
 ///
@@ -40,7 +40,7 @@ public struct Keyspace: ~Copyable {
         public var seed: UInt64
         /// Distinguishes this node's stamps from others'.
         public var origin: UInt8 = 0
-        /// What the shard may take of the machine, all included; 0 is no limit.
+        /// The shard's total memory limit; 0 is no limit.
         public var memoryBytesMax = 0
         public var eviction = Eviction.none
         /// The same for all shards of a node; nil: nothing is counted by owner.
@@ -56,21 +56,22 @@ public struct Keyspace: ~Copyable {
         /// How many deleted keys have their versions remembered: 16 Ki of them with short keys
         /// take about 1.3 MiB.
         public var tombstonesMax = 16_384
-        /// How long: longer than a node may be away and still bring back old writes by itself.
+        /// How long a tombstone is kept: longer than a node may be offline and still bring back old
+        /// writes by itself.
         public var tombstoneLifeMs: Int64 = 24 * 3_600_000
 
         public init(seed: UInt64) { self.seed = seed }
     }
 
-    /// A value's length is kept in 32 bits; Redis draws the same line for a string.
+    /// A value's length is kept in 32 bits; Redis has the same limit for a string.
     public static let valueBytesMax = 512 << 20
     /// Records one call may evict or expire at most, about two milliseconds' work.
     public static let removalsPerCallMax = 2048
     /// Bytes of large records that died which `tend` gives back to the kernel in one call.
     static let givenBackPerCallMax = 2 << 20
-    /// What one call may move at most while cleaning, beyond what memory pressure forces.
+    /// The most bytes that cleaning moves in one call, unless memory pressure forces more.
     static let cleaningPerCallMax = 256 << 10
-    /// What cleaning under memory pressure may move at most before a write is refused.
+    /// The most bytes that cleaning moves under memory pressure before a write is refused.
     static let forcedCleaningMax = 8 << 20
     /// Pages an insertion may need: a split of the index, and a block on each level of a listing.
     static let pagesPerInsertion = 4 + Listing.pagesForInsertion
@@ -78,7 +79,7 @@ public struct Keyspace: ~Copyable {
     struct TableState {
         var listing = Listing()
         var count = 0
-        /// Records with an expiry, and the sum of their ends in seconds since 1970.
+        /// Records with an expiry, and the sum of their expiry times in seconds since 1970.
         var expiring = 0
         var endsSum: Int64 = 0
     }
@@ -107,21 +108,21 @@ public struct Keyspace: ~Copyable {
     public internal(set) var count = 0
     /// Tables that were cleared and still have records to take out, in the order of their stamps.
     var clearings: [Clearing] = []
-    /// Asked at every lookup.
+    /// Whether a clearing is in progress. Every lookup checks this.
     var isClearing = false
     /// Bytes the cleaner owes for what was written and freed since it last ran.
     var cleaningDebt = 0
     /// The cleaner found no segment worth emptying, or none to move records to.
     var isCleanerStuck = false
-    /// Records come all at once, and are not in the listings yet; see `beginLoading`.
+    /// Records are being bulk loaded and are not in the listings yet; see `beginLoading`.
     var isLoading = false
-    /// All that comes was there before, so it has to fit again: the memory limit refuses nothing.
+    /// Existing records are being restored. They must all fit, so the memory limit refuses nothing.
     var isRestoring = false
-    /// A start has loaded more than the limit, and the shard may not be below it yet.
+    /// Startup has loaded more than the limit, and the shard may not be below it yet.
     var isOverfull = false
-    /// What the listings will be made of then.
+    /// The entries from which the listings are built after loading.
     var arrivals = Arrivals(most: 0)
-    /// What they will take.
+    /// The bytes reserved for those listings.
     var promisedBytes = 0
     /// The age of records is measured by this counter; see `evictOne`.
     var recency: UInt8 = 0
@@ -133,11 +134,11 @@ public struct Keyspace: ~Copyable {
     /// Behind a pointer, so that a copy of the keyspace retains nothing of it.
     let fieldSchedule: UnsafeMutablePointer<FieldSchedule>
     var scheduleBytes = 0
-    /// When `nextDueFields` has an answer; `.max` is never.
+    /// When `nextDueFields` next returns a hash; `.max` is never.
     public internal(set) var nextFieldEndMs = Int64.max
     private let region: Region
 
-    /// Makes an empty shard, or says why the kernel won't have it.
+    /// Creates an empty keyspace. Throws if the kernel refuses the address space.
     public static func make(_ settings: Settings) throws(ReservationRefused) -> Keyspace {
         let layout = Layout(settings)
         guard let base = unsafe Region.reserve(layout.total)
@@ -207,8 +208,8 @@ public struct Keyspace: ~Copyable {
 
     /// The record of a key, if it is there now.
     ///
-    /// Here and below what is only a question is `mutating` where requests ask it: a call that isn't
-    /// copies the whole keyspace (docs/compiler-workarounds.md).
+    /// Here and below, read-only methods on the request path are `mutating`, because a non-mutating
+    /// call copies the whole keyspace (docs/compiler-workarounds.md).
     public mutating func get(_ key: Key, at now: Int64) -> Record? {
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
         guard ref != 0 else { return nil }
@@ -218,9 +219,9 @@ public struct Keyspace: ~Copyable {
         return record
     }
 
-    /// What is known of a key, also after its deletion as long as that is remembered.
+    /// The state of a key. It remains available after a deletion, as long as the tombstone is kept.
     public struct Trace {
-        /// Another one after every change of the key, its deletion and its end included.
+        /// Differs after every change of the key, including deletion and expiry.
         public var number: UInt64
         public var owner: Principal
         public var isThere: Bool
@@ -236,7 +237,8 @@ public struct Keyspace: ~Copyable {
             isThere: isThere)
     }
 
-    /// The same for who has called `fetch` since the last change: `near` is what it answered.
+    /// Like `get(_:at:)`, with the result of `fetch` as `near`. The keyspace must not have changed
+    /// since that `fetch`.
     public mutating func get(_ key: Key, near: FetchedRecord, at now: Int64) -> Record? {
         let ref = near.ref
         guard ref != 0, unsafe records[ref].isNamed(key.table, key.bytes) else {
@@ -248,14 +250,13 @@ public struct Keyspace: ~Copyable {
         return record
     }
 
-    /// Has the processor fetch what a lookup of this hash begins with, without waiting for it.
+    /// Prefetches the index bucket of this hash.
     ///
-    /// Called for all hashes of a pipeline, then `fetch` for all of them, then the commands are carried
-    /// out: so the processor waits for the memory of many records at once, and not for one after
-    /// another.
+    /// For a pipeline, call this for all hashes, then `fetch` for all hashes, then run the
+    /// commands. The cache misses of many records then overlap.
     public mutating func prepare(_ hash: UInt64) { index.fetchBucket(hash) }
 
-    /// Has the processor fetch the record that this hash most likely belongs to.
+    /// Prefetches the record that most likely has this hash.
     @discardableResult
     public mutating func fetch(_ hash: UInt64) -> FetchedRecord {
         FetchedRecord(ref: index.fetchRecord(hash))
@@ -266,8 +267,8 @@ public struct Keyspace: ~Copyable {
         Int(table) < tablesCapacity ? unsafe tables[Int(table)].count : 0
     }
 
-    /// How many of a table's records have an expiry, and the sum of their ends in seconds since
-    /// 1970. An end beyond the year 36,000 counts as that.
+    /// How many of a table's records have an expiry, and the sum of their expiry times in seconds
+    /// since 1970. Each time is capped at the year 36,000.
     public func ends(of table: TableNumber) -> (count: Int, secondsSum: Int64) {
         guard Int(table) < tablesCapacity else { return (0, 0) }
         return unsafe (tables[Int(table)].expiring, tables[Int(table)].endsSum)
@@ -279,17 +280,17 @@ public struct Keyspace: ~Copyable {
     @inline(__always)
     func isOwn(_ table: TableNumber) -> Bool { table < settings.ownTables }
 
-    /// What the shard takes of the machine: segments, pages and all other parts, whether in use,
-    /// garbage or kept for the next taker.
+    /// The shard's resident memory: segments, pages and all other parts, whether in use, garbage or
+    /// kept for reuse.
     public var memoryBytes: Int { arena.residentBytes + otherBytes }
 
     /// Bytes of live records, headers included.
     public var liveBytes: Int { arena.live }
 
-    /// Whether records make room for others.
+    /// Whether records are evicted at the memory limit.
     public var evicts: Bool { settings.eviction == .lru }
 
-    /// How many deletions are remembered, those of keys that came back since included.
+    /// The number of remembered deletions, including those of keys that were recreated since.
     public var tombstoneEntries: Int { tombstones.count }
 
     var otherBytes: Int {
@@ -297,18 +298,18 @@ public struct Keyspace: ~Copyable {
             + tablesCapacity * MemoryLayout<TableState>.stride + promisedBytes + scheduleBytes
     }
 
-    /// What the last changing call did, in order; good until the next.
+    /// The changes of the last modifying call, in order. Valid until the next such call.
     public mutating func change(_ number: Int) -> Change {
         invariant(number < changeCount, "a change that didn't happen was asked for")
         return unsafe changes[number]
     }
 
-    // MARK: The one door for protocols
+    // MARK: The entry point for protocols
 
     /// Carries out a command now.
     public mutating func run(_ command: borrowing Command, at now: Int64) -> Reply {
-        // Here and not in each command: one that is refused at once must not leave the changes of the
-        // last call behind, or they would be logged a second time.
+        // Reset here, not in each command. A command that is refused early would otherwise leave
+        // the previous call's changes, and they would be logged twice.
         forgetChanges()
         if let quota = settings.quota, exceeds(quota, command, at: now) { return Reply(.overQuota) }
         switch command.kind {
@@ -341,7 +342,7 @@ public struct Keyspace: ~Copyable {
         return end > now || end == 0
     }
 
-    /// A live record's end is waited for from here on.
+    /// Schedules the expiry of a live record.
     mutating func awaitEnd(of ref: Ref) {
         wheel.link(ref, records)
         let state = unsafe tables + Int(records[ref].table)
@@ -350,7 +351,7 @@ public struct Keyspace: ~Copyable {
             records[ref].expiresAt / 1000, Keyspace.endsSecondsMax)
     }
 
-    /// Undoes `awaitEnd`, as long as the record is what it was.
+    /// Undoes `awaitEnd`. The record must not have changed since.
     mutating func dropEnd(of ref: Ref) {
         wheel.unlink(ref, records)
         if isClearing, clearings.place(of: records[ref]) != nil { return }
@@ -362,13 +363,13 @@ public struct Keyspace: ~Copyable {
 
     mutating func forgetChanges() { changeCount = 0 }
 
-    /// Leaves out a position, for something in the log that is no change of a record.
+    /// Reserves a position for a log entry that changes no record.
     public mutating func passPosition() -> CommitPosition {
         position += 1
         return position
     }
 
-    /// Writes a change down; logged ones get the next position.
+    /// Records a change. A logged change gets the next position.
     @discardableResult
     mutating func note(
         _ kind: Change.Kind, _ record: Record, version: UInt64, stamp: Stamp, logged: Bool = true
@@ -384,7 +385,7 @@ public struct Keyspace: ~Copyable {
         return position
     }
 
-    /// Makes sure that a table has its place.
+    /// Ensures that `tables` has an entry for this table.
     mutating func open(_ table: TableNumber) {
         guard Int(table) >= tablesCapacity else { return }
         invariant(Int(table) < Tables.tablesMax, "a table number nobody gave out")
@@ -399,7 +400,7 @@ public struct Keyspace: ~Copyable {
     }
 }
 
-/// A record that was asked for ahead of its command; good until the next change.
+/// A record prefetched before its command runs. Valid until the next change.
 public struct FetchedRecord: BitwiseCopyable, Sendable {
     let ref: Ref
 

@@ -1,8 +1,8 @@
 import Glibc
 import Invariant
 
-/// A change of a part of a value: a range of bytes is replaced by others. Of a list they are whole
-/// elements.
+/// A change of a part of a value: a range of bytes is replaced by others. In a list, both consist
+/// of whole elements.
 @safe
 public struct ListSplice {
     public var place: Int
@@ -29,15 +29,15 @@ public struct ListSplice {
     }
 }
 
-/// The splice behind the change at a position, if it changed part of a list. It is enough to update
-/// a copy of the old list.
+/// The splice that produced the change at a position, if it changed part of a list. It is enough to
+/// update a copy of the old list.
 @safe
 public struct SplicedChange {
     /// The change's position; 0 is none.
     public var position: CommitPosition
     /// The stamp of the list that was changed.
     public var base: Stamp
-    /// Its bytes are those of the command.
+    /// The inserted bytes point into the command's memory.
     public var splice: ListSplice
 
     static var none: SplicedChange {
@@ -85,8 +85,8 @@ extension Keyspace {
         return Reply(base == nil ? .created : .updated, record, position: position)
     }
 
-    /// Brings a list or bytes to what `incoming` says by a splice (the value is not looked at), if `base`
-    /// is what it was made from. `changed` when it is not.
+    /// Updates a list or byte value by a splice, ignoring `incoming.value`. Returns `changed` if
+    /// the current value's stamp is not `base`.
     public mutating func apply(
         _ incoming: borrowing Incoming, splicing splice: ListSplice, on base: Stamp, at now: Int64
     ) -> Applied {
@@ -167,13 +167,13 @@ extension Keyspace {
             let from = form.front + head + splice.removed
             unsafe memmove(start + from + growth, start + from, tail)
         } else {
-            // All of it moves: that is worth its while if it leaves room for many more.
+            // All elements have to move. That pays off only if it leaves room for many more.
             let spare = capacity - ListForm.headBytes - used
             guard spare >= max(used / 4, 1) else { return false }
             front = ListForm.headBytes + spare / 2
             let from = form.front + head + splice.removed
             let to = front + head + inserted
-            // Whichever goes where the other lies now waits for it.
+            // Order the two moves so that neither overwrites the other's source.
             if to > from {
                 unsafe memmove(start + to, start + from, tail)
                 unsafe memmove(start + front, start + form.front, head)
@@ -221,7 +221,7 @@ extension Keyspace {
 }
 
 extension ListForm {
-    /// Writes a list with the change made elsewhere, its elements from `front` on.
+    /// Copies the list to `start` with the splice applied. Its elements begin at offset `front`.
     fileprivate func lay(
         _ splice: ListSplice, front newFront: Int, to start: UnsafeMutableRawPointer
     ) {

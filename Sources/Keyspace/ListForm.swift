@@ -1,27 +1,26 @@
 import Glibc
 import Invariant
 
-/// How a list lies in its record's value: its elements side by side in one block, with room left at
-/// both ends.
+/// The encoding of a list in its record's value: contiguous elements in one block, with spare room
+/// at both ends.
 ///
 /// ```
 /// count u32 · front u32 · used u32 · … room … · elements · … room …
 /// element:  length (7 bits a byte, lowest first) · bytes · length again, to be read backwards
 /// ```
 ///
-/// Adding to an end or taking from one touches that end alone as long as there is room, so it costs
-/// what the element costs, however long the list is. Where an end's room is used up the elements
-/// slide to the middle, if a quarter of their bytes is free beyond the other end, or the list is
-/// written anew with half as much again (a long one: as much again). Either is paid for by a part of
-/// the list's own length in additions, so over many of them it is a constant each, at both ends and
-/// for queues too. An element in the middle is found by walking from the nearer end, as in Redis. Two
-/// bytes an element and twelve a list is what it takes beyond the elements and the room.
+/// While there is room, a push or a pop touches only that end, so its cost does not depend on the
+/// list's length. When one end runs out of room, the elements move to the middle if the other end
+/// has a quarter of their size free. Otherwise the list is rewritten with 50% spare room (100% for
+/// a long list). So a push takes amortized constant time, at both ends and for queues too. An
+/// element in the middle is found by walking from the nearer end, as in Redis. Apart from spare
+/// room, the overhead is two bytes per element and twelve per list.
 @safe
 public struct ListForm {
     public static let headBytes = 12
-    /// What a short list is left free beside its elements.
+    /// The spare room of a short list, in bytes.
     private static let roomMin = 16
-    /// What a list takes at most that is no more than twice its elements.
+    /// The most bytes that a list takes beyond twice the size of its elements.
     public static let roomBytesMin = headBytes + roomMin
 
     let value: UnsafeRawBufferPointer
@@ -31,7 +30,7 @@ public struct ListForm {
     /// The bytes of all elements.
     public let used: Int
 
-    /// A look at a list's value.
+    /// A view of a list's value.
     @inline(__always)
     public init(_ value: UnsafeRawBufferPointer) {
         unsafe self.value = unsafe value
@@ -46,7 +45,7 @@ public struct ListForm {
         used = unsafe Int(value.loadUnaligned(fromByteOffset: 8, as: UInt32.self))
     }
 
-    /// Whether a value that came from outside is a list from end to end.
+    /// Whether a value that came from outside is a well-formed list.
     public static func isValid(_ value: UnsafeRawBufferPointer) -> Bool {
         guard value.count >= headBytes else { return false }
         let form = unsafe ListForm(value)
@@ -89,7 +88,7 @@ public struct ListForm {
             from: UnsafeRawBufferPointer(rebasing: value[from..<(from + places.count)]))
     }
 
-    /// Adds the elements between two places to others.
+    /// Adds the elements between two places to `elements`.
     public func append(_ places: Range<Int>, to elements: inout [UInt8]) {
         let from = front + places.lowerBound
         unsafe elements.append(contentsOf: value[from..<(from + places.count)])
@@ -112,14 +111,14 @@ public struct ListForm {
         return end - length - 2 * Self.lengthBytes(length)
     }
 
-    /// Where an element begins, by its index from 0 on; the end for the count.
+    /// The offset of the element with a zero-based index. For `count`, the end of the list.
     public func place(of index: Int) -> Int {
         var cursor = nearerEnd(to: index)
         _ = move(&cursor, to: index, steps: .max)
         return cursor.place
     }
 
-    /// What an element at a place takes; nil when it doesn't fit in the list.
+    /// The encoded size of the element at `place`, or nil if it overruns the list.
     private func size(at place: Int) -> Int? {
         var length = 0
         var shift = 0
@@ -135,7 +134,7 @@ public struct ListForm {
         let lengthBytes = Self.lengthBytes(length)
         let total = length + 2 * lengthBytes
         guard at - place == lengthBytes, place + total <= used else { return nil }
-        // Behind it the length again, in reverse order.
+        // The length is repeated after the element, in reverse byte order.
         for byte in 0..<lengthBytes {
             let last = front + place + total - 1
             guard unsafe value[last - byte] == value[front + place + byte] else { return nil }
@@ -143,7 +142,8 @@ public struct ListForm {
         return total
     }
 
-    /// How many whole elements lie between two places; nil when they don't begin and end there.
+    /// The number of elements between two offsets, or nil if the offsets are not element
+    /// boundaries.
     func elements(between places: Range<Int>) -> Int? {
         var place = places.lowerBound
         var seen = 0
@@ -155,8 +155,8 @@ public struct ListForm {
         return place == places.upperBound ? seen : nil
     }
 
-    /// Whether a splice that comes from outside fits this list: within it, of whole elements, and
-    /// leaving some.
+    /// Whether a splice from outside is valid for this list: it is in range, consists of whole
+    /// elements, and does not empty the list.
     func fits(_ splice: ListSplice) -> Bool {
         let inserted = unsafe splice.inserted
         let spare = Keyspace.valueBytesMax / 2 - used
@@ -185,7 +185,7 @@ public struct ListForm {
         return (70 - UInt64(length).leadingZeroBitCount) / 7
     }
 
-    /// What an element of this many bytes takes.
+    /// The encoded size of an element of this length.
     @inlinable
     public static func elementBytes(_ length: Int) -> Int { length + 2 * _lengthBytes(length) }
 
@@ -226,13 +226,13 @@ public struct ListForm {
         unsafe target.storeBytes(of: UInt32(used), toByteOffset: 8, as: UInt32.self)
     }
 
-    /// The room a list of this many bytes is written anew with.
+    /// The spare room that a list of this size gets when it is rewritten.
     static func spare(_ used: Int) -> Int {
         if used < 64 { return roomMin }
         return used < longFrom ? used / 2 : used
     }
 
-    /// A list of so many bytes is left as much room as it takes: nothing is written there, so it is
-    /// address space and no memory, and the list is copied half as often.
+    /// From this size on, a list gets 100% spare room. Untouched room costs only address space, and
+    /// the list is copied half as often.
     private static let longFrom = 64 << 10
 }

@@ -23,7 +23,7 @@ extension ListForm {
     /// The end of the list from which an element is nearer.
     public func nearerEnd(to index: Int) -> ListCursor { index <= count / 2 ? start : end }
 
-    /// Brings a cursor to an index, or nearer by this many steps. True when it is there.
+    /// Moves a cursor at most `steps` elements towards an index. Returns true if it has arrived.
     public func move(_ cursor: inout ListCursor, to index: Int, steps: Int) -> Bool {
         invariant(index >= 0 && index <= count, "an index outside of its list")
         var place = cursor.place
@@ -40,8 +40,9 @@ extension ListForm {
         return cursor.index == index
     }
 
-    /// Looks for an element that is equal to `wanted`, from the cursor on, and answers where it lies;
-    /// the cursor is then past it. nil: there is none up to the end of the list, or `steps` is 0.
+    /// Looks for an element that is equal to `wanted`, from the cursor on, and returns its byte
+    /// range; the cursor is then past it. nil: there is none up to the end of the list, or `steps`
+    /// is 0.
     public func find(
         _ wanted: UnsafeRawBufferPointer, _ cursor: inout ListCursor, isForward: Bool,
         steps: inout Int

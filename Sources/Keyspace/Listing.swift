@@ -27,7 +27,7 @@ struct Listing {
     /// Inner blocks keep six children or more each: 12 levels are more than refs can fill.
     static let levelsMax = 12
 
-    /// The way from the root to a place in a leaf: at each level a block and a position in it.
+    /// The path from the root to a place in a leaf: at each level a block and a position in it.
     private struct Path {
         var blocks = InlineArray<12, UInt32>(repeating: 0)
         var places = InlineArray<12, Int>(repeating: 0)
@@ -77,7 +77,8 @@ struct Listing {
         mendSparse(path, records, &pages)
     }
 
-    /// The record moved; both its old and its new place still hold the key.
+    /// Updates the ref of a record that has moved. Both the old and the new block must still hold
+    /// the key.
     func replace(_ old: Ref, with new: Ref, _ records: RecordSpace, _ pages: borrowing Pages) {
         var path = unsafe descend(to: records[new].key, records, pages)
         let leaf = Block(path.blocks[0], pages)
@@ -88,7 +89,7 @@ struct Listing {
         mendFirsts(path, records, pages)
     }
 
-    /// Makes the tree of an empty table at once, of records in order.
+    /// Bulk loads the tree of an empty table from sorted records.
     mutating func fill(
         _ sorted: UnsafeBufferPointer<KeyOrder.Entry>, _ records: RecordSpace,
         _ pages: inout Pages
@@ -119,13 +120,13 @@ struct Listing {
     private static let leafFill = 112
     private static let innerFill = 28
 
-    /// Deals places out evenly to as few blocks as have room for them.
+    /// Distributes `count` entries evenly over the fewest blocks that can hold them.
     private static func spread(_ count: Int, _ most: Int, _ body: (Range<Int>) -> Void) {
         let blocks = (count + most - 1) / most
         for block in 0..<blocks { body(count * block / blocks..<count * (block + 1) / blocks) }
     }
 
-    /// Copies a block to another and tells its parent; the old one is no longer needed.
+    /// Copies a block to another and updates its parent; the old one is no longer needed.
     mutating func relocate(
         _ old: UInt32, to new: UInt32, _ records: RecordSpace, _ pages: borrowing Pages
     ) {
@@ -148,8 +149,7 @@ struct Listing {
 
     // MARK: Reading
 
-    /// The leaf and the place in it of the first key at or behind `key`; the block is 0 at the
-    /// end.
+    /// The leaf and position of the first key at or after `key`. The block is 0 if there is none.
     func seek(
         _ key: UnsafeRawBufferPointer, past isPast: Bool, _ records: RecordSpace,
         _ pages: borrowing Pages
@@ -177,7 +177,8 @@ struct Listing {
         return (0, 0)
     }
 
-    /// A record by chance: a block's children hold about as many each. 0 for an empty table.
+    /// A random record, or 0 for an empty table. A block's children hold about equally many
+    /// records.
     func pick(_ random: UInt64, _ pages: borrowing Pages) -> Ref {
         guard root != 0 else { return 0 }
         var random = random
@@ -190,7 +191,7 @@ struct Listing {
         return block.ref(Int(random % UInt64(block.count)))
     }
 
-    /// The ref at a place of a leaf, and whether the leaf goes on behind it.
+    /// The ref at a position in a leaf, and whether it is the leaf's last.
     @inline(__always)
     static func entry(
         _ block: UInt32, _ place: Int, _ pages: borrowing Pages
@@ -270,8 +271,8 @@ struct Listing {
         return path
     }
 
-    /// Splits a full leaf and answers the right half. Keys that arrive in order leave full
-    /// leaves behind: at the end of the table nothing moves over.
+    /// Splits a full leaf and returns the right half. At the end of the table no entries move, so
+    /// keys inserted in order leave full leaves.
     private func splitLeaf(_ path: Path, pages: inout Pages) -> UInt32 {
         let right = Listing.makeBlock(level: 0, &pages)
         let leaf = Block(path.blocks[0], pages)
@@ -289,7 +290,7 @@ struct Listing {
         return true
     }
 
-    /// `sibling` is a new block right of the path's block at `level`: its parent has to know.
+    /// Adds `sibling`, a new block to the right of the path's block at `level`, to the parent.
     private mutating func addSibling(
         _ sibling: UInt32, above level: Int, _ path: Path, _ records: RecordSpace,
         _ pages: inout Pages
@@ -323,7 +324,7 @@ struct Listing {
         addSibling(right, above: level + 1, path, records, &pages)
     }
 
-    /// Writes anew what the path's inner blocks say of the first records below them.
+    /// Updates the first-record entries in the path's inner blocks.
     private func mendFirsts(
         _ path: Path, _ records: RecordSpace, _ pages: borrowing Pages
     ) {
@@ -341,7 +342,7 @@ struct Listing {
         }
     }
 
-    /// Drops what became empty and joins what became sparse, from the leaf upwards.
+    /// Drops empty blocks and merges sparse ones, from the leaf upwards.
     private mutating func mendSparse(
         _ path: Path, _ records: RecordSpace, _ pages: inout Pages
     ) {
@@ -386,7 +387,7 @@ struct Listing {
                 above += 1
             }
         }
-        // A root with one child gives way to it; an empty one leaves the table empty.
+        // A root with one child is replaced by that child. An empty root leaves the table empty.
         while root != 0 {
             let top = Block(root, pages)
             if top.count == 0 {
@@ -484,7 +485,7 @@ private struct Block {
 
     func removeRef(at place: Int) { closeGap(at: place) }
 
-    /// An empty leaf's refs.
+    /// Fills an empty leaf with refs.
     func takeRefs(_ sorted: UnsafeBufferPointer<KeyOrder.Entry>, _ range: Range<Int>) {
         setCount(range.count)
         for place in range {
@@ -492,7 +493,7 @@ private struct Block {
         }
     }
 
-    /// Where this very ref stands; -1 when it doesn't.
+    /// The position of this ref, or -1 if it is absent.
     func find(_ ref: Ref) -> Int {
         let count = count
         for place in 0..<count where self.ref(place) == ref { return place }
@@ -516,8 +517,8 @@ private struct Block {
 
     // MARK: Inner blocks
 
-    /// How many bytes the keys of the firsts at places 1... share. Place 0 is never searched for:
-    /// whatever comes before place 1 belongs there.
+    /// The length of the common prefix of the children's first keys, from position 1 on. Position 0
+    /// is never compared: it takes every key that sorts before position 1.
     private var skip: Int { Int(unsafe base.load(fromByteOffset: 4, as: UInt16.self)) }
 
     private func setSkip(_ skip: Int) {
@@ -564,7 +565,7 @@ private struct Block {
         openGap(at: place)
         writeFirst(first, at: place)
         setChild(child, at: place)
-        // Now and then all heads are found anew: what the keys share may have grown.
+        // Recompute all heads now and then, because the common prefix may have grown.
         if count & (count - 1) == 0 {
             findHeads(records)
         } else {
@@ -574,7 +575,7 @@ private struct Block {
 
     func removeChild(at place: Int) { closeGap(at: place) }
 
-    /// An empty inner block's children.
+    /// Fills an empty inner block with children.
     func takeChildren(
         _ children: ArraySlice<UInt32>, _ records: RecordSpace, _ pages: borrowing Pages
     ) {
@@ -589,7 +590,7 @@ private struct Block {
         findHeads(records)
     }
 
-    /// The child under which `key` belongs: the last whose first key is not behind it.
+    /// The child under which `key` belongs: the last whose first key is not greater than `key`.
     func childFor(_ key: UnsafeRawBufferPointer, _ records: RecordSpace) -> Int {
         let count = count
         guard count > 1 else { return 0 }
@@ -616,12 +617,12 @@ private struct Block {
         return low - 1
     }
 
-    /// Finds anew what all keys share and the heads behind it.
+    /// Recomputes the keys' common prefix and the heads that follow it.
     func findHeads(_ records: RecordSpace) {
         let count = count
         setSkip(0)
         guard count > 1 else { return }
-        // Keys are in order: what the first and the last share, all share.
+        // The keys are sorted, so a prefix of both the first and the last is common to all.
         if count > 2 {
             setSkip(
                 unsafe Block.shared(
@@ -633,7 +634,7 @@ private struct Block {
         }
     }
 
-    /// The first at a place is another one.
+    /// Recomputes a child's head after its first record has changed.
     private func findHead(at place: Int, _ records: RecordSpace) {
         guard place > 0 else { return }
         let key = unsafe records[firstBelow(place)].key

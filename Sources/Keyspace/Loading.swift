@@ -1,9 +1,9 @@
 import Invariant
 
-/// Filling a keyspace at a start, when all records come at once and nobody reads yet.
+/// Bulk loading at startup, before there are any readers.
 ///
-/// The index begins with the pages it will need, and the records are put in order once, at the end,
-/// instead of each being looked up a place among those that came before.
+/// The index preallocates its pages. The records are sorted once, at the end, instead of being
+/// inserted into the listings one by one.
 extension Keyspace {
     /// Begins to load about `expected` records. Until `finishLoading` nothing can be listed.
     public mutating func beginLoading(expecting expected: Int) {
@@ -23,7 +23,7 @@ extension Keyspace {
         arrivals = Arrivals(most: min(believed + believed / 4, Arrivals.mostMax))
     }
 
-    /// All records are there.
+    /// Call once all records are loaded.
     public mutating func finishLoading() {
         isRestoring = false
         listArrivals()
@@ -59,7 +59,7 @@ extension Keyspace {
 
     // MARK: Listings, now or at the end of loading
 
-    /// A live record came into a table.
+    /// Adds a live record to its table's listing.
     @inline(__always)
     mutating func enlist(_ ref: Ref, in table: Int) {
         if isLoading {
@@ -79,7 +79,7 @@ extension Keyspace {
         unsafe tables[table].listing.replace(old, with: new, records, pages)
     }
 
-    /// A live record leaves its table.
+    /// Removes a live record from its table's listing.
     @inline(__always)
     mutating func delist(_ ref: Ref, in table: Int) {
         if isLoading {
@@ -90,25 +90,24 @@ extension Keyspace {
         }
     }
 
-    /// What a record's place in a listing takes at most, inner blocks and what they leave free
-    /// included.
+    /// The most bytes that a listing needs per record, including inner blocks and unused room.
     private static let promised = 10
 }
 
-/// What the listings will be made of: one entry for each live record.
+/// The input for building the listings: one entry for each live record.
 ///
-/// A record is noted as it comes, while its key is at hand: to read all of them once more at the end
-/// is a wait for memory each. That holds for as long as each key comes once, as it does from a
-/// snapshot. After that the records themselves have to be asked.
+/// Each record is noted on arrival, while its key is in the cache. Reading it again at the end
+/// would be a cache miss. This works as long as each key arrives once, as in a snapshot. Otherwise
+/// the entries have to be collected from the records.
 @safe
 struct Arrivals: ~Copyable {
     typealias Part = UnsafeMutableBufferPointer<KeyOrder.Entry>
 
-    /// With more records than this the wait at the end is taken.
+    /// Above this many records, the entries are collected at the end despite the cache misses.
     static let mostMax = 1 << 24
 
     private let entries: Part
-    /// How many were noted; -1 once what was noted is not what there is.
+    /// The number of entries, or -1 once they no longer match the records.
     private(set) var count = 0
 
     init(most: Int) {
@@ -131,7 +130,7 @@ struct Arrivals: ~Copyable {
 
     mutating func giveUp() { count = -1 }
 
-    /// Brings together what is of one table, and answers each table's entries.
+    /// Groups the entries by table and returns the groups.
     mutating func parted(_ tables: Int, counts: (Int) -> Int) -> [Part] {
         var next: [Int] = []
         var ends: [Int] = []

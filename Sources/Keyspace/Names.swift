@@ -77,8 +77,8 @@ public struct Names: ~Copyable {
         unsafe entries[index].count = 0
     }
 
-    /// Gives a number without a name another, which must be new and fit into the room that its first
-    /// one got.
+    /// Gives a name to a number that has none. The name must be new and fit into the room reserved
+    /// for the number's first name.
     mutating func setName(_ number: UInt32, _ name: UnsafeRawBufferPointer) {
         let index = Int(number - firstNumber)
         guard let start = name.baseAddress, name.count > 0 else { return }
@@ -87,7 +87,7 @@ public struct Names: ~Copyable {
         unsafe places[place(of: name)] = UInt32(index + 1)
     }
 
-    /// Empties a place and moves up what had to go behind it.
+    /// Empties a slot and shifts back the entries that had probed past it.
     private mutating func removePlace(_ place: Int) {
         let mask = entriesCapacity * 2 - 1
         var empty = place

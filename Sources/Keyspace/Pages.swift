@@ -9,14 +9,14 @@ struct Pages: ~Copyable {
     static let pageBytes = 4096
     static let blockBytes = 512
     static let blocksPerPage = pageBytes / blockBytes
-    /// Freed pages kept for the next taker, so that a table which grows and shrinks by one page
-    /// doesn't ask the kernel each time.
+    /// Freed pages kept for reuse, so that a table which grows and shrinks by one page doesn't ask
+    /// the kernel each time.
     static let warmMax = 64
 
     let base: UnsafeMutableRawPointer
     let pagesMax: Int
 
-    /// Page 0 is nobody.
+    /// Page 0 means no page.
     private var used = 1
     private var opened = 0
     private(set) var inUse = 0
@@ -42,7 +42,7 @@ struct Pages: ~Copyable {
 
     deinit { unsafe free.deallocate() }
 
-    /// What the pages really take, those kept warm included.
+    /// The resident memory of the pages, including warm ones.
     var residentBytes: Int {
         (inUse + min(freeCount, Pages.warmMax)) * Pages.pageBytes + freeCapacity * 4
     }
@@ -51,7 +51,8 @@ struct Pages: ~Copyable {
     var blocksInUse: Int { cutPages * Pages.blocksPerPage - freeBlockCount }
     var wholePagesInUse: Int { inUse - cutPages }
 
-    /// Whether this many pages can still be taken; asked before a change that must not stop half.
+    /// Whether this many pages can still be allocated. Checked before a change that must not fail
+    /// halfway.
     func canTake(_ pages: Int) -> Bool { pagesMax - used + freeCount >= pages }
 
     @inline(__always)
@@ -64,7 +65,7 @@ struct Pages: ~Copyable {
         unsafe base + Int(number) << 9
     }
 
-    /// A page of unknown content.
+    /// Allocates an uninitialized page.
     mutating func takePage() -> UInt32 {
         inUse += 1
         if freeCount > 0 {
@@ -73,7 +74,7 @@ struct Pages: ~Copyable {
         }
         invariant(used < pagesMax, "a page was taken without asking whether there is one")
         if used >= opened {
-            // Opening costs a system call, not memory: 4 MiB at once.
+            // Opening costs a system call but no memory, so open 4 MiB at a time.
             let count = min(1024, pagesMax - opened)
             let done = unsafe Region.open(base + opened << 12, count << 12)
             invariant(done, "the kernel refused to open reserved address space (overcommit?)")
@@ -97,7 +98,7 @@ struct Pages: ~Copyable {
         freeCount += 1
     }
 
-    /// A block of unknown content.
+    /// Allocates an uninitialized block.
     mutating func takeBlock() -> UInt32 {
         if firstFreeBlock == 0 {
             let page = takePage()
@@ -120,15 +121,15 @@ struct Pages: ~Copyable {
         givePage(page)
     }
 
-    /// Whether more than a fifth of the blocks that were cut is unused: then blocks are worth
-    /// moving together, since pages go back only as a whole.
+    /// Whether more than a fifth of all blocks are unused. Compacting the blocks then pays off,
+    /// since only whole pages can be freed.
     var wantsFewerPages: Bool {
         freeBlockCount > cutPages * Pages.blocksPerPage / 5 + 2 * Pages.blocksPerPage
     }
 
-    /// Looks at some pages for one with at least two unused blocks (when a fifth is unused, there
-    /// is one), and withdraws these; the answer is the page and its blocks in use as bits, or page
-    /// 0. Once the caller has moved the latter, it gives the page back with `giveEmptied`.
+    /// Searches some pages for one with at least two unused blocks, and takes those blocks off the
+    /// free list. Such a page exists if a fifth of all blocks are unused. Returns the page (0 for
+    /// none) and a bit mask of its used blocks. The caller moves those, then calls `giveEmptied`.
     mutating func isolateSparsePage() -> (page: UInt32, inUse: UInt8) {
         for _ in 0..<Pages.sparseSearchMax {
             sparseCursor += 1

@@ -3,13 +3,14 @@ import Invariant
 
 /// How many keys and bytes one user may own, and how many each has.
 ///
-/// A user's records lie on all shards, so their keyspaces share the counters and add to them atomically.
-/// A check and its write are two steps: each other shard may pass one write in between. The counters are
-/// not stored. They follow from the records, also from those that are loaded or come from another node.
+/// A user's records are spread over all shards, so their keyspaces share the counters and add to
+/// them atomically. A check and its write are two steps: each other shard may pass one write in
+/// between. The counters are not stored. They follow from the records, also from those that are
+/// loaded or come from another node.
 @safe public struct Quota: @unchecked Sendable {
     public struct Amount: Equatable, Sendable {
         public var keys: Int
-        /// Of keys and values. A collection counts with the room that it keeps for growth.
+        /// The size of keys and values. A collection counts with the room that it keeps for growth.
         public var bytes: Int
 
         public init(keys: Int, bytes: Int) {
@@ -46,7 +47,7 @@ import Invariant
             keys: keyspace_counter_load(place), bytes: keyspace_counter_load(place + 1))
     }
 
-    /// Whether an owner may have so much more. An owner who is over a limit may still shrink.
+    /// Whether an owner may grow by `more`. An owner who is over a limit may still shrink.
     public func allows(_ more: Amount, for owner: Principal) -> Bool {
         guard let used = used(by: owner) else { return true }
         return (more.keys <= 0 || used.keys + more.keys <= limit.keys)
@@ -63,8 +64,8 @@ import Invariant
         count(Amount(keys: -1, bytes: -record.keyCount - record.valueCount), for: record.owner)
     }
 
-    /// A record, or a tombstone, gets another value. That is one step, so that no other shard finds room
-    /// in between.
+    /// Accounts for a new value over a record or a tombstone. This is one step, so that no other
+    /// shard sees free quota in between.
     @inline(never)
     func replace(_ old: Record, owner: Principal, valueBytes: Int) {
         if !old.isTombstone, old.owner == owner {

@@ -1,7 +1,7 @@
-/// Reading many records: a table's in the order of keys, a shard's for a snapshot.
+/// Reading many records: a table in key order, or a whole shard for a snapshot.
 extension Keyspace {
-    /// A reader's way through part of a table. It is plain data, good as long as the keyspace is
-    /// not changed; across turns a reader remembers the last key instead.
+    /// A cursor over part of a table. It is plain data, good as long as the keyspace is not
+    /// changed; across turns a reader remembers the last key instead.
     @safe
     public struct Page {
         public let table: TableNumber
@@ -13,7 +13,7 @@ extension Keyspace {
         public internal(set) var stepsLeft: Int
         /// The last record looked at. Its key is where the next page goes on.
         public internal(set) var last: Record?
-        /// Whether nothing is left, as opposed to no step.
+        /// Whether the listing has ended, as opposed to running out of steps.
         public internal(set) var isAtEnd = false
     }
 
@@ -62,15 +62,15 @@ extension Keyspace {
         return nil
     }
 
-    /// One of a table's records by chance, each about as likely; perhaps one whose time is over.
+    /// A random record of a table, chosen about uniformly. It may have expired.
     public mutating func pick(from table: TableNumber, _ random: UInt64) -> Record? {
         guard Int(table) < tablesCapacity else { return nil }
         let ref = unsafe tables[Int(table)].listing.pick(random, pages)
         return ref == 0 ? nil : records[ref]
     }
 
-    /// Visits some hundreds of records, tombstones included, from `cursor` (0 at first) on, and
-    /// moves it; false when that were the last.
+    /// Visits a few hundred records, including tombstones, and advances `cursor`, which starts at
+    /// 0. Returns false at the end.
     ///
     /// Between two steps anything may change. A record that is there during the whole walk is
     /// visited at least once; with its stamp, the caller can take the records in any order, as
@@ -93,7 +93,7 @@ extension Keyspace {
 }
 
 extension Keyspace {
-    /// The version a deleted key counts as, as long as its tombstone lives.
+    /// The version of a deleted key, as long as its tombstone is kept.
     public mutating func tombstoneVersion(of key: Key) -> UInt64? {
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
         guard ref != 0, records[ref].isTombstone else { return nil }

@@ -1,7 +1,7 @@
 import Glibc
 
-/// What a value is. The first three stand in two bits of the record; the others, collections of members,
-/// say in their first byte which they are.
+/// The type of a value. The first three are stored in two bits of the record. The others are
+/// collections, which store their kind in the value's first byte.
 public enum ValueKind: UInt8, Sendable {
     /// JSON text as it was sent.
     case json = 0
@@ -21,20 +21,21 @@ public enum ValueKind: UInt8, Sendable {
     @inlinable public var hasMembers: Bool { rawValue >= ValueKind.hash.rawValue }
 }
 
-/// Names one record of a shard: its place in the arena in units of eight bytes. Zero is nobody.
+/// Identifies a record of a shard by its offset in the arena, in units of eight bytes. Zero means
+/// no record.
 typealias Ref = UInt32
 
-/// A look at one record where it lies in its shard's arena: one pointer, read in place.
+/// An in-place view of one record in its shard's arena: a single pointer.
 ///
-/// It is good until the next call that changes the keyspace (a write, `maintain`, a removal): that
-/// call may move records. A caller that needs the bytes longer copies them; replies do, so the
-/// arena never has to pin anything.
+/// It is good until the next call that changes the keyspace (a write, `tend`, a removal): that call
+/// may move records. A caller that needs the bytes longer copies them; replies do, so the arena
+/// never has to pin anything.
 ///
 /// ```
 ///  0  value length     u32
 ///  4  key length       11 bits, flags 5 bits
 ///  6  value kind       2 bits, upper 6 bits of the version
-///  7  recency          u8, see `Keyspace.evict`
+///  7  recency          u8, see `Keyspace.evictOne`
 ///  8  stamp            u64
 /// 16  version          lower 32 bits
 /// 20  owner            u24
@@ -45,8 +46,8 @@ typealias Ref = UInt32
 ///     key, value
 /// ```
 ///
-/// 26 bytes is what every record pays; what few records have is present only there. Nothing
-/// is aligned, so all access is by unaligned loads, which cost the same on the machines we
+/// Every record has 26 bytes of header; optional fields take space only where they are used.
+/// Nothing is aligned, so all access is by unaligned loads, which cost the same on the machines we
 /// serve.
 @safe
 public struct Record: Equatable {
@@ -76,12 +77,13 @@ public struct Record: Equatable {
     /// The order of this write among all writes anywhere.
     @inlinable public var stamp: Stamp { Stamp(rawValue: read(8, UInt64.self)) }
 
-    /// Another number after every change of the value. Fields that expire leave the stamp as it is.
+    /// A number that differs after every change of the value. Fields that expire leave the stamp as
+    /// it is.
     @inlinable public var revision: UInt64 {
         stamp.rawValue &+ (kind == .hash ? version &* 0x9E37_79B9 : 0)
     }
 
-    /// When it was written, in milliseconds since 1970, by the clock that never goes back.
+    /// When the record was written, in milliseconds since 1970, by the hybrid logical clock.
     @inlinable public var timestamp: Int64 { stamp.milliseconds }
 
     /// 1, 2, 3… for each key. Stays at its maximum (2^38 - 1) should it ever get there.
@@ -115,7 +117,7 @@ public struct Record: Equatable {
         has(Flag.expires) ? read(expiryOffset, Int64.self) : 0
     }
 
-    /// The stamp of the write that made the key what it is; the owner's claim dates from it.
+    /// The stamp of the write that created the key. Ownership dates from that write.
     @inlinable public var created: Stamp {
         guard has(Flag.created) else { return stamp }
         return Stamp(rawValue: read(expiryOffset + (has(Flag.expires) ? 16 : 0), UInt64.self))
@@ -134,11 +136,11 @@ public struct Record: Equatable {
     }
 
     @usableFromInline static let fixedBytes = 26
-    /// The fourth kind: a collection of members. With the mark of a tombstone it is no record, only room
-    /// left over where one shrank.
+    /// The fourth kind: a collection of members. With the tombstone flag it marks a filler instead:
+    /// the space left over where a record shrank.
     @usableFromInline static let membersKind: UInt8 = 3
-    /// A collection of so many bytes has room in its head for an expiry and a creation stamp, whether it
-    /// has them or not: so it never has to be written anew for them.
+    /// From this size on, a collection's header always has room for an expiry and a creation stamp,
+    /// so adding them never requires a rewrite.
     static let roomyFrom = 2048
     /// 38 bits hold the version.
     public static let versionMax: UInt64 = 1 << 38 - 1
@@ -183,7 +185,7 @@ extension Record {
         var expiresAt: Int64 = 0
         var isTombstone = false
 
-        /// What the block takes in the arena for a key and a value of these lengths.
+        /// The block's size in the arena for a key and a value of these lengths.
         @inline(__always)
         func blockBytes(_ keyCount: Int, _ valueCount: Int) -> Int {
             let isRoomy = isRoomy(valueCount)
@@ -208,7 +210,7 @@ extension Record {
             isTombstone: isTombstone)
     }
 
-    /// The bytes from this block to the next of its segment, whatever it is.
+    /// The distance in bytes to the next block of the segment, for records and fillers alike.
     @inline(__always)
     public var blockBytes: Int {
         if read(6, UInt8.self) & 3 == Record.membersKind, isTombstone { return valueCount }
@@ -222,9 +224,9 @@ extension Record {
         unsafe base.storeBytes(of: value, toByteOffset: offset, as: T.self)
     }
 
-    /// Writes a whole record here. The key and the value may lie in this very block: a record
-    /// that shrinks, or only changes its expiry, is rewritten over itself. A value that is written later
-    /// is announced by its length.
+    /// Writes a whole record here. The key and the value may lie in this very block: a record that
+    /// shrinks, or only changes its expiry, is rewritten over itself. To write the value later,
+    /// pass its length as `valueBytes`.
     func write(
         _ head: Head, recency: UInt8, key: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer,
         valueBytes: Int? = nil
@@ -241,7 +243,7 @@ extension Record {
         let keyAt = createdAt + (hasCreated ? 8 : 0)
         let valueAt = keyAt + key.count
 
-        // Whichever moves up goes first, so that neither writes over the other.
+        // Order the moves of key and value so that neither overwrites the other.
         if let start = key.baseAddress, let from = value.baseAddress {
             if unsafe UnsafeRawPointer(base) + keyAt > start {
                 unsafe memmove(base + valueAt, from, value.count)
@@ -277,8 +279,8 @@ extension Record {
             mutating: value.baseAddress.unsafelyUnwrapped)
     }
 
-    /// Gives a record that was changed in place another stamp and version. It has a creation stamp
-    /// of its own already, or the new stamp would become it.
+    /// Gives a record that was changed in place another stamp and version. The record must already
+    /// store a creation stamp; otherwise the new stamp would count as its creation.
     func renew(_ stamp: Stamp, _ version: UInt64, _ recency: UInt8) {
         write(6, read(6, UInt8.self) & 3 | UInt8(truncatingIfNeeded: version >> 32) << 2)
         write(7, recency)
@@ -286,13 +288,14 @@ extension Record {
         write(16, UInt32(truncatingIfNeeded: version))
     }
 
-    /// Whether an expiry and a creation stamp can be written where they belong.
+    /// Whether the header has fields for both an expiry and a creation stamp.
     var hasRoomForExpiry: Bool { has(Flag.expires) && has(Flag.created) }
 
-    /// Changes the expiry, which has its place already and is in no list of the wheel.
+    /// Changes the expiry. The record must have an expiry field and must not be linked into the
+    /// wheel.
     func setExpiry(_ time: Int64) { write(expiryOffset, time) }
 
-    /// What of the value has been used. The rest is room that need not be written down.
+    /// The used part of the value. The rest is spare room that need not be persisted.
     @inlinable public var written: UnsafeRawBufferPointer {
         let value = unsafe value
         guard read(6, UInt8.self) & 3 == Record.membersKind else { return unsafe value }
@@ -301,7 +304,7 @@ extension Record {
 
     @usableFromInline var membersBytes: Int { unsafe Members(value).usedBytes }
 
-    /// Makes this block room that nobody uses.
+    /// Marks this block as unused space.
     func writeFiller(_ bytes: Int) {
         write(0, UInt32(truncatingIfNeeded: bytes))
         write(4, Flag.dead | Flag.tombstone)
@@ -318,7 +321,7 @@ extension Record {
         if self.recency != recency { write(7, recency) }
     }
 
-    // The wheel's links stand behind the expiry.
+    // The wheel's links are stored after the expiry.
     var wheelNext: Ref {
         get { read(expiryOffset + 8, Ref.self) }
         nonmutating set { write(expiryOffset + 8, newValue) }

@@ -40,15 +40,15 @@ struct Region: ~Copyable {
         unsafe mprotect(start, bytes, PROT_READ | PROT_WRITE) == 0
     }
 
-    /// Gives these pages their memory now: for all at once that takes half as long as one by one, when
-    /// they are touched. An older kernel that can't do it lets them be touched.
+    /// Prefaults these pages, which takes half as long as faulting them in one by one. On an older
+    /// kernel this does nothing, and the pages fault when they are touched.
     static func fill(_ start: UnsafeMutableRawPointer, _ bytes: Int) {
         let populateWrite: Int32 = 23
         unsafe _ = madvise(start, bytes, populateWrite)
     }
 
-    /// Brings the memory of some pages to others, which have none, without copying it; those it leaves
-    /// read as zero. False: the kernel refuses, and nothing has changed.
+    /// Remaps pages to an unpopulated range without copying them. The source then reads as zero.
+    /// Returns false, with nothing changed, if the kernel refuses.
     static func move(
         _ start: UnsafeMutableRawPointer, to target: UnsafeMutableRawPointer, _ bytes: Int
     ) -> Bool {

@@ -27,15 +27,15 @@ public struct Incoming {
     }
 }
 
-/// Taking in what was decided elsewhere. The highest stamp wins, so anything may be applied in
+/// Applying replayed and replicated records. The highest stamp wins, so anything may be applied in
 /// any order and any number of times.
 extension Keyspace {
     public enum Applied: Sendable {
         case taken
-        /// What is there is as new or newer.
+        /// The existing record is as new or newer.
         case stale
         case outOfMemory
-        /// Of a splice: the list it was made on is not what is there.
+        /// For a splice: the current value is not the one that the splice was made on.
         case changed
     }
 
@@ -50,12 +50,12 @@ extension Keyspace {
         self.position = max(self.position, position)
     }
 
-    /// Takes a stamp of the node's own past into account: no later one is smaller.
+    /// Advances the clock to a stamp from this node's past, so that no later stamp is smaller.
     public mutating func restore(_ stamp: Stamp) { clock.restore(stamp) }
 
-    /// Brings a record to what `incoming` says, if that is newer. Owners and conditions were
-    /// looked at where the write was decided. `isLogged` is false while the journal is read:
-    /// it has the record already.
+    /// Stores `incoming` if it is newer than the existing record. Owners and conditions were
+    /// checked where the write was decided. `isLogged` is false while the journal is read: it has
+    /// the record already.
     public mutating func apply(
         _ incoming: borrowing Incoming, at now: Int64, isLogged: Bool
     ) -> Applied {
@@ -90,7 +90,7 @@ extension Keyspace {
         return .taken
     }
 
-    /// Lets go of a record that was evicted, unless it was written since.
+    /// Drops a record that was evicted, unless it was written since.
     public mutating func forget(_ key: Key, upTo stamp: Stamp) {
         begin(expecting: 0)
         let ref = unsafe index.find(key.hash, key.table, key.bytes)

@@ -9,11 +9,11 @@ extension Keyspace.Settings {
 
 /// What a keyspace does only while its node belongs to a cluster.
 extension Keyspace {
-    /// From now on other nodes have these records, too: stamps carry this node's number, and come after
-    /// all that it may have given before.
+    /// Switches to cluster mode. From now on stamps carry this node's number, and are greater than
+    /// any that the node may have issued before.
     ///
-    /// A tombstone stays until every node has it, or its key would come back. It is `dropTombstones` that
-    /// ends it then, and not its age.
+    /// A tombstone must stay until every node has it, or its key would come back. So
+    /// `dropTombstones` removes it, not its age.
     public mutating func share(as origin: UInt8, after stamp: Stamp) {
         clock = HybridClock(origin: origin, last: max(clock.last, stamp))
         tombstones.entriesMax = max(tombstones.entriesMax, Keyspace.sharedTombstonesMax)
@@ -24,7 +24,8 @@ extension Keyspace {
     /// A record travels whole, and a message between nodes has at most 16 MiB.
     public static let sharedValueBytesMax = 14 << 20
 
-    /// About 100 bytes each: a million on a shard whose node waits for one that is away.
+    /// A tombstone takes about 100 bytes. A shard keeps up to a million while another node is
+    /// offline.
     static let sharedTombstonesMax = 1 << 20
     static let sharedTombstoneLifeMs: Int64 = 7 * 24 * 3_600_000
 
@@ -40,7 +41,7 @@ extension Keyspace {
         return apply(incoming, at: now, isLogged: true)
     }
 
-    /// Lets go of a record that another node has evicted, unless it was written since.
+    /// Drops a record that another node has evicted, unless it was written since.
     public mutating func evict(_ key: Key, upTo stamp: Stamp) {
         begin(expecting: 0)
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
@@ -57,7 +58,8 @@ extension Keyspace {
         isClearing ? clearings.last { $0.table == table }?.upTo : nil
     }
 
-    /// Deletes a record of a cleared table now, as of its clearing: something else comes to its key.
+    /// Deletes a record of a cleared table now, as of its clearing, because its key is about to be
+    /// written.
     public mutating func takeOutCleared(_ key: Key, at now: Int64) {
         begin(expecting: 0)
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
@@ -69,8 +71,8 @@ extension Keyspace {
         note(.deleted, tombstone, version: version, stamp: stamp)
     }
 
-    /// Forgets deletions that every node has: at most `budget` of those up to a stamp. True: there are
-    /// more.
+    /// Drops at most `budget` tombstones that every node has: those up to `stamp`. Returns true if
+    /// more remain.
     public mutating func dropTombstones(upTo stamp: Stamp, budget: Int) -> Bool {
         begin(expecting: 0)
         var left = budget

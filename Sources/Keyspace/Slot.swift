@@ -24,8 +24,8 @@ public enum Slot {
     @inlinable @inline(__always)
     public static func shard(ofGroup group: Int, shards: Int) -> Int { group % shards }
 
-    /// The part of a key that decides its slot: what stands between the first `{` and the next
-    /// `}`, when that is not empty; else all of it.
+    /// The part of a key that decides its slot: the text between the first `{` and the next `}`,
+    /// when that is not empty; else all of it.
     static func hashTag(_ key: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
         guard let base = key.baseAddress,
             unsafe nt_has_brace(base.assumingMemoryBound(to: UInt8.self), key.count),
@@ -66,7 +66,7 @@ public enum Slot {
     }
 }
 
-/// A world of tables: the one all share, or a tenant's own.
+/// A namespace of tables: the shared one, or a tenant's own.
 public struct Space: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
     /// 0 is the shared space; a tenant's is the number of its user, which never changes.
     public var rawValue: UInt64

@@ -25,8 +25,8 @@ public struct Stamp: RawRepresentable, Comparable, Sendable, BitwiseCopyable {
     }
 }
 
-/// A hybrid logical clock: follows the time it is told, never goes back, and gives each write
-/// of its shard a stamp of its own.
+/// A hybrid logical clock: follows the time passed to it, never goes back, and gives each write of
+/// its shard a stamp of its own.
 ///
 /// When the machine's clock steps back, stamps go on from where they were, one counter step at
 /// a time; 4,096 steps borrow a millisecond from the future. When it steps far ahead and back

@@ -24,19 +24,19 @@ public struct OwnRules: Equatable, Sendable, BitwiseCopyable {
     }
 }
 
-/// What is known of a table besides its records.
+/// A table's metadata.
 public struct TableInfo: Sendable {
     public var space: Space
     /// Added to the CRC16 of a key to give its slot.
     public var slotOffset: UInt16
-    /// Who may do what, as of now. `own` has what an operator set for this very table.
+    /// The rules now in effect. `own` holds the rules that an operator set for this table.
     public var rules: TableRules
     public var own = OwnRules()
     public var consistency = TableConsistency.inherited
     /// Set by an operator's `PUT /{t}`: such a table exists even with no record in it.
     public var isConfigured = false
-    /// Only listeners have named it: it has no record, and its number may be given to another name.
-    /// So a shard that finds it in its copy must ask the registry.
+    /// Only subscribers have named the table: it has no record, and its number may be given to
+    /// another name. So a shard that finds it in its copy must ask the registry.
     public var isAwaited = false
 }
 
@@ -53,7 +53,7 @@ public struct Tables: ~Copyable {
     /// The longest name of a table (CONTRACT: 1-128 characters).
     public static let nameBytesMax = 128
 
-    /// Of a copy: up to which change it has been brought up to date.
+    /// In a shard's copy: the last change that the copy has applied.
     public var changesSeen = 0
     /// The rules of tables that have none of their own.
     public let inherited: TableRules
@@ -70,7 +70,7 @@ public struct Tables: ~Copyable {
     deinit { unsafe infos.deallocate() }
 
     public var count: Int { names.count }
-    /// How many of them belong to one user.
+    /// How many tables are in a single user's space.
     public private(set) var ownSpaces = 0
 
     public func number(of name: UnsafeRawBufferPointer, in space: Space) -> TableNumber? {
@@ -142,7 +142,7 @@ public struct Tables: ~Copyable {
         }
     }
 
-    /// A name as it is kept: the space in eight bytes, then the table's own.
+    /// Builds the stored form of a name: eight bytes for the space, then the table's name.
     private static func spell<Answer>(
         _ space: Space, _ name: UnsafeRawBufferPointer,
         _ body: (UnsafeRawBufferPointer) -> Answer?

@@ -1,9 +1,9 @@
-/// Keeping a shard in shape: expiry, eviction, tombstones' ends, and giving memory back. All of
-/// it in bounded steps.
+/// Shard maintenance in bounded steps: expiry, eviction, dropping old tombstones and releasing
+/// memory.
 extension Keyspace {
-    /// One turn's share of upkeep: takes out at most `budget` records that are due, forgets
-    /// tombstones whose life is over, evicts ahead of need and cleans. What it took out is in
-    /// the changes. True when there is more to do at once.
+    /// Does one turn's maintenance: removes at most `budget` expired records, drops old tombstones,
+    /// evicts ahead of need and cleans. The removals appear in the changes. Returns true if more
+    /// work is ready.
     public mutating func tend(at now: Int64, budget: Int) -> Bool {
         arena.isQuiet = cleaningDebt == 0
         cleaningDebt += budget * 1024
@@ -25,8 +25,8 @@ extension Keyspace {
             left -= 1
         }
         if settings.eviction == .lru, settings.memoryBytesMax > 0 {
-            // Room ahead of need: a large value should not have to wait for thousands of small
-            // ones to go.
+            // Evict ahead of need, so that a large write does not wait for thousands of small
+            // evictions.
             let target = liveBytesMax - settings.memoryBytesMax / 32
             while left > 0, arena.live > target, evictOne(sparing: 0) { left -= 1 }
         }
@@ -65,7 +65,7 @@ extension Keyspace {
 
     // MARK: Memory
 
-    /// What all records together may take of the machine.
+    /// The limit on the arena's resident memory.
     private var arenaLimit: Int {
         mutating get {
             guard settings.memoryBytesMax > 0 else { return Int.max }
@@ -75,7 +75,7 @@ extension Keyspace {
     }
 
     /// The cleaner may take the last segment; without one it could never free another. For the same
-    /// reason it may exceed the limit further where a start has exceeded it.
+    /// reason it may exceed the limit further if loading at startup has exceeded it.
     var cleaningLimit: Int {
         mutating get {
             if isOverfull {
@@ -94,7 +94,8 @@ extension Keyspace {
         }
     }
 
-    /// The live bytes that fit under the limit with the garbage the cleaner lets stand.
+    /// The live bytes that fit under the limit, allowing for the garbage that the cleaner
+    /// tolerates.
     var liveBytesMax: Int {
         mutating get {
             guard settings.memoryBytesMax > 0 else { return Int.max }
@@ -102,32 +103,34 @@ extension Keyspace {
         }
     }
 
-    /// What the node's own records may take beyond `liveBytesMax`: a full node can still close a table
-    /// and take a new user. The room that garbage has is larger.
+    /// The bytes that the node's own records may use beyond `liveBytesMax`, so that a full node can
+    /// still close a table and add a user. This is less than the allowance for garbage.
     private var ownBytesMax: Int { settings.memoryBytesMax / 64 }
 
-    /// What a start has loaded beyond the limit. Until it is gone, writes are refused, or they evict.
+    /// The bytes loaded at startup beyond the limit. Until they are freed, writes are refused or
+    /// cause evictions.
     public var excessBytes: Int { mutating get { max(0, arena.live - liveBytesMax - ownBytesMax) } }
 
     /// How many more live bytes fit without evicting anything.
     public var freeBytes: Int { mutating get { max(0, liveBytesMax - arena.live) } }
 
-    /// Whether so many more live bytes of a table fit, evicting (not `ref`) where that is allowed.
+    /// Whether `bytes` more live bytes fit in a table. Evicts records other than `ref`, if eviction
+    /// is allowed.
     ///
-    /// At a start everything fits: what was acknowledged has to be there again. It may take more than the
-    /// limit, since records are divided and packed otherwise than they were, and the limit may have been
-    /// lowered.
+    /// At startup everything fits, because acknowledged writes must be restored. They may exceed
+    /// the limit: records are distributed and packed differently than before, and the limit may
+    /// have been lowered.
     mutating func makeRoom(_ bytes: Int, in table: TableNumber, sparing ref: Ref) -> Bool {
         guard settings.memoryBytesMax > 0, !isRestoring || evicts else { return true }
         let beyond = isOwn(table) ? ownBytesMax : 0
         var left = Keyspace.removalsPerCallMax - changeCount
         while bytes > 0, arena.live + bytes > liveBytesMax + beyond {
             if isLoading {
-                // What the listings really take is less than was set aside for them.
+                // Building the listings frees room: they take less than was reserved for them.
                 listArrivals()
                 continue
             }
-            // What is deleted already goes before anything else has to.
+            // Remove records of cleared tables before evicting live ones.
             let isFreed =
                 left > 0
                 && (takeOutNextCleared(at: clock.last.milliseconds)
@@ -177,7 +180,7 @@ extension Keyspace {
         }
     }
 
-    /// Copies a live record out of the segment being emptied and tells everybody who names it.
+    /// Copies a live record out of the segment being emptied and updates all references to it.
     private mutating func move(_ ref: Ref) -> Bool {
         let record = records[ref]
         let bytes = record.blockBytes
@@ -196,9 +199,10 @@ extension Keyspace {
 
     // MARK: Eviction
 
-    /// Every 64th of the memory limit that is written begins a new age. A record carries the age
-    /// of its last use in eight bits, so ages go round after four times the memory was written
-    /// anew: by then whatever was not used is long gone. While nothing is written nothing ages.
+    /// Advances the recency counter each time a 64th of the memory limit has been written. A record
+    /// stores the counter at its last use in eight bits. So the counter wraps after four times the
+    /// limit has been written, and by then unused records are long evicted. Without writes, nothing
+    /// ages.
     mutating func age(_ bytes: Int) {
         guard tracksRecency else { return }
         bytesSinceRecency += bytes
@@ -207,8 +211,8 @@ extension Keyspace {
         recency &+= 1
     }
 
-    /// Evicts the record that was unused longest among some dozens found by chance. An evicted
-    /// record leaves no tombstone: the memory is needed.
+    /// Evicts the least recently used of a few dozen randomly sampled records. An evicted record
+    /// leaves no tombstone: the memory is needed.
     mutating func evictOne(sparing ref: Ref) -> Bool {
         var victim: Ref = 0
         var victimAge = -1

@@ -1,6 +1,6 @@
 import Invariant
 
-/// Writing: every path by which a record comes, changes and goes.
+/// All paths that create, change and delete records.
 extension Keyspace {
     /// Writes a value over whatever the key has, if its owner and the condition allow it.
     mutating func put(_ command: borrowing Command, at now: Int64) -> Reply {
@@ -62,7 +62,7 @@ extension Keyspace {
         head.version = min(head.version + 1, Record.versionMax)
         head.expiresAt = expiry(command.expiry, live)
         if head.isRoomy(live.valueCount), live.hasRoomForExpiry {
-            // The value stays where it is, and out of the log.
+            // The value is neither moved nor logged.
             let base = live.stamp
             _ = end(ref, of: command.key, at: head.expiresAt)
             live.renew(head.stamp, head.version, recency)
@@ -77,7 +77,7 @@ extension Keyspace {
         return Reply(.updated, record, position: position)
     }
 
-    /// Gives a record another expiry, where it is if it has room for one. 0: there is no memory for it.
+    /// Changes a record's expiry, in place if its header has room. Returns 0 if memory is short.
     mutating func end(_ ref: Ref, of key: Key, at time: Int64) -> Ref {
         guard records[ref].hasRoomForExpiry else {
             var head = records[ref].head
@@ -90,8 +90,8 @@ extension Keyspace {
         return ref
     }
 
-    /// Deletes up to `budget` records of a table, first keys first, and answers how many are
-    /// left. Called until none is, it empties the table without holding the shard up.
+    /// Deletes up to `budget` records of a table in key order, and returns how many are left.
+    /// Repeated calls empty the table without stalling the shard.
     public mutating func clear(_ table: TableNumber, budget: Int, at now: Int64) -> Int {
         begin(expecting: 0)
         var left = min(budget, Keyspace.removalsPerCallMax)
@@ -108,8 +108,8 @@ extension Keyspace {
 
     // MARK: Parts of a write
 
-    /// What every changing call begins with: the last call's changes are let go, the cleaner
-    /// works off what it owes, and there is room for a block of `bytes` if cleaning can make it.
+    /// Starts every modifying call: drops the previous call's changes, pays off the cleaning debt,
+    /// and tries to make room for a block of `bytes` by cleaning.
     mutating func begin(expecting bytes: Int) {
         forgetChanges()
         arena.retireLarge()
@@ -129,13 +129,14 @@ extension Keyspace {
         return unsafe index.find(key.hash, key.table, key.bytes)
     }
 
-    /// A record that is due goes, and its change is noted.
+    /// Removes an expired record and records the change.
     mutating func takeOutExpired(_ ref: Ref, _ hash: UInt64, at now: Int64) {
-        // It was deleted before its time was over.
+        // The record's table was cleared before the record expired.
         if isClearing, clearings.place(of: records[ref]) != nil {
             return takeOut(ref, hash, at: now)
         }
-        // Every replica comes to the same tombstone by itself: no stamp of its own, no log.
+        // Every replica derives the same tombstone, so the expiry needs no new stamp and is not
+        // logged.
         let stamp = records[ref].stamp
         let version = min(records[ref].version + 1, Record.versionMax)
         let tombstone = bury(ref, hash, version: version, stamp: stamp, at: now)
@@ -215,8 +216,8 @@ extension Keyspace {
         return new
     }
 
-    /// As `store`, for a large value that is written by `fill` where it will lie: memory that nobody
-    /// touches is not given, so `fill` need not write all of it. What it leaves out is zero.
+    /// Like `store`, for a large value that `fill` writes in place. `fill` need not write all of
+    /// it: untouched pages take no memory and read as zero.
     mutating func storeLarge(
         _ head: Record.Head, _ hash: UInt64, _ key: UnsafeRawBufferPointer, valueBytes: Int,
         over ref: Ref, fill: (UnsafeMutableRawPointer) -> Void
@@ -226,7 +227,7 @@ extension Keyspace {
         return new
     }
 
-    /// The same for a value of any length. What `fill` leaves out may be anything.
+    /// Like `storeLarge`, for a value of any length. Bytes that `fill` skips are undefined.
     mutating func storeFilled(
         _ head: Record.Head, _ hash: UInt64, _ key: UnsafeRawBufferPointer, valueBytes: Int,
         over ref: Ref, fill: (UnsafeMutableRawPointer) -> Void
@@ -246,8 +247,8 @@ extension Keyspace {
         return new
     }
 
-    /// Gives a large record's value more room elsewhere. Its memory goes along, so that costs next to
-    /// nothing, however long it is. 0: there is no room.
+    /// Moves a large record to a larger block. Its pages are remapped, which is cheap at any
+    /// length. Returns 0 if there is no room.
     mutating func moveLarge(_ ref: Ref, _ hash: UInt64, valueBytes: Int) -> Ref {
         let old = records[ref]
         let head = old.head
@@ -259,7 +260,7 @@ extension Keyspace {
         let target = records[new]
         let pages = (old.blockBytes + Pages.pageBytes - 1) & ~(Pages.pageBytes - 1)
         if unsafe Region.move(old.base, to: target.base, pages) {
-            // The old head is still looked at.
+            // The old header is still read later, so restore it.
             unsafe old.base.copyMemory(from: target.base, byteCount: headBytes)
         } else {
             unsafe target.base.copyMemory(from: old.base, byteCount: used)
@@ -274,8 +275,9 @@ extension Keyspace {
         head.blockBytes(keyBytes, valueBytes) > arena.largeFrom
     }
 
-    /// A new block for what lies at `ref`, or for nothing yet; 0 when there is no memory for it. What is
-    /// deleted to make room may be one deletion too many to remember: `ref` is 0 if it was the oldest.
+    /// Allocates a block for a new record, or to replace the one at `ref`. Returns 0 if memory is
+    /// short. Deletions that make room may push out the oldest tombstone. If that was `ref`, `ref`
+    /// becomes 0.
     @inline(__always)
     private mutating func take(_ bytes: Int, in table: TableNumber, over ref: inout Ref) -> Ref {
         let freed = ref == 0 ? 0 : records[ref].blockBytes
@@ -283,13 +285,13 @@ extension Keyspace {
             makeRoom(bytes - freed, in: table, sparing: ref)
         else { return 0 }
         if ref != 0, records[ref].isDead { ref = 0 }
-        // The limit is asked for only where a segment is taken: it costs more than all the rest.
+        // Compute the limit only when a new segment is needed: that costs more than all the rest.
         let new = arena.allocate(bytes, limit: arena.fits(bytes) ? Int.max : writeLimit)
         if new != 0 { cleaningDebt += bytes * 8 }
         return new
     }
 
-    /// The record just written at `new` takes the place of what lies at `ref`, if anything does.
+    /// Links the record just written at `new`, replacing the one at `ref`, if any.
     @inline(__always)
     private mutating func link(
         _ new: Ref, over ref: Ref, _ hash: UInt64, _ head: borrowing Record.Head
@@ -317,9 +319,9 @@ extension Keyspace {
         if head.expiresAt != 0 { awaitEnd(of: new) }
     }
 
-    /// Makes a live record a tombstone, in its own place: deleting never needs memory. (A large
-    /// record's tombstone lies elsewhere; where there is no room even for that, there is none,
-    /// and the answer is the dead record.)
+    /// Turns a live record into a tombstone in place, so deleting never needs memory. A large
+    /// record's tombstone gets a separate block. If there is no room for it, no tombstone is left
+    /// and the dead record is returned.
     mutating func bury(
         _ ref: Ref, _ hash: UInt64, version: UInt64, stamp: Stamp, at now: Int64
     ) -> Record {

@@ -1,13 +1,13 @@
-/// Blocks of one size for bytes on their way out, and for requests that arrived in part.
+/// Fixed-size blocks for outgoing bytes and for partly received requests.
 ///
-/// A connection holds blocks only while it has something in flight, so an idle one costs none.
-/// Blocks are handed out last-in first-out: a quiet shard works in a few warm pages. The pool is a
-/// reservation; its bound is what slow readers of one shard can make us hold.
+/// A connection holds blocks only while it has data in flight, so an idle one holds none. Blocks
+/// are reused last-in first-out, so a quiet shard touches only a few pages. The pool is reserved
+/// address space. Its size limits the memory that the slow readers of one shard can hold.
 @safe public struct BlockPool: ~Copyable {
     /// Sixteen pipelined replies of a small record, or the longest request head by default.
     public static let blockBytes = 16 * 1024
-    /// The last part of the pool is for connections that hold no block yet, so that readers who
-    /// don't read can't stop everybody else's replies.
+    /// The last part of the pool is reserved for connections that hold no block yet, so that
+    /// stalled readers can't block the replies to all other clients.
     private static let reservedShare = 4
 
     public struct Link {
@@ -26,15 +26,14 @@
     public let capacity: Int
     public private(set) var used = 0
 
-    /// What each block holds and which one follows it in its connection's chain. Behind them are as
-    /// many links as were asked for that have no block: the caller's own, for what it sends from
-    /// elsewhere.
+    /// One link per block: the block's content and the next block in its connection's chain.
+    /// `furtherLinks` links without a block follow. The caller uses them to send from other memory.
     public let links: UnsafeMutablePointer<Link>
 
     private let pages: Pages
     private let linkPages: Pages
     private var free: FreeList
-    /// Free blocks that stay warm: what a quiet shard works in.
+    /// The number of free blocks that stay resident: the working set of a quiet shard.
     private static let warmBlocks = 4
     /// Blocks never handed out begin here.
     private var untouched = 0
@@ -91,9 +90,8 @@
         free.cool(pages, partBytes: Self.blockBytes, most: most)
     }
 
-    /// Where what is written to a block begins. All beginnings at one place of a page would share
-    /// the same few places of the processor's cache, and a turn's replies would drive each other
-    /// out of it.
+    /// The offset at which a block's data starts. Offsets are staggered: equal offsets would map to
+    /// the same cache sets, and the replies of one turn would evict each other.
     @inline(__always)
     public static func firstByte(of block: UInt32) -> UInt32 { (block & 7) &* 448 }
 

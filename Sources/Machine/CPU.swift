@@ -2,8 +2,8 @@ import CMachine
 
 /// How many processors this process may really use.
 ///
-/// In a container `nproc` shows the whole machine while a quota throttles us: a shard a machine
-/// core would then be stopped for most of every period, all of them at the same time.
+/// In a container, `nproc` shows the whole machine even if a quota applies. With one shard per
+/// core, the quota would stop all shards together for most of every period.
 public enum CPU {
     /// The smaller of the affinity mask and the cgroup's quota rounded up; at least one.
     public static func available() -> Int {
@@ -13,9 +13,8 @@ public enum CPU {
         return min(allowed, (quota + 999) / 1000)
     }
 
-    /// What work in the background may take of one processor, in thousandths: all of it where there is
-    /// no quota, else half of the quota. A process that has used up its quota stands still, with all of
-    /// its threads.
+    /// The share of one processor for background work, in thousandths: all of it without a quota,
+    /// otherwise half of the quota. When the quota is used up, all threads of the process stop.
     public static func backgroundShare() -> Int {
         backgroundShare(quota: quota(read: ControlGroup.read(path:)))
     }
@@ -25,8 +24,8 @@ public enum CPU {
         return min(1000, max(1, quota / 2))
     }
 
-    /// Does `work` on the calling thread, which has to be one of `Thread`'s, and rests in between so that
-    /// it takes no more than `share` thousandths of a processor.
+    /// Runs `work` on the calling thread, with pauses that limit it to `share` thousandths of a
+    /// processor. The thread must have been started by `Thread`.
     public static func pace<Failure: Error>(
         _ share: Int, _ work: () throws(Failure) -> Void
     ) throws(Failure) {
@@ -35,8 +34,8 @@ public enum CPU {
         try work()
     }
 
-    /// The cgroup's limit in thousandths of a processor, or nil where there is none: the tightest of
-    /// those on any group from ours up to the root.
+    /// The cgroup's limit in thousandths of a processor, or nil where there is none: the tightest
+    /// of those on any group from ours up to the root.
     static func quota(read: (String) -> String?) -> Int? {
         ControlGroup.tightest(
             of: "cpu", read: read,

@@ -1,4 +1,4 @@
-/// One thing that happened, as a driver tells it: the same words from io_uring and from epoll.
+/// One event from a driver, in the same form for io_uring and epoll.
 ///
 /// Plain data, copied out of the kernel's ring in a batch, so that the shard's loop is one switch
 /// over an array and never calls back into a driver that is in the middle of its own work.
@@ -9,9 +9,9 @@ public struct Completion {
         /// The listener takes no more connections until `accept` is called again; `result` is
         /// -errno. -ECANCELED answers `stopAccepting`.
         case acceptStopped
-        /// `result` bytes lie in receive buffer `buffer`, which must be given back by `recycle`.
+        /// Receive buffer `buffer` holds `result` bytes. Return the buffer with `recycle`.
         case received
-        /// Nothing more will be received: `result` is 0 at the peer's end, else -errno.
+        /// Nothing more will be received: `result` is 0 at EOF, otherwise -errno.
         case ended
         /// The send in flight has left: `result` is 0, or -errno when the peer is gone.
         case sent
@@ -35,14 +35,14 @@ public struct Completion {
     }
 }
 
-/// What a driver can be asked for, as bounds that each driver keeps.
+/// The resource limits of a driver.
 public struct DriverLimits: Sendable {
-    /// Sockets at a time; an index given to `open` is below it.
+    /// The most open sockets. An index passed to `open` must be below this number.
     public var socketsMax: Int
     /// Receive buffers of one driver: a power of two, at most 32768 (the kernel's bound).
     public var receiveBufferCount: Int
-    /// A buffer holds sixteen pipelined requests with a small body, and two pages are what the
-    /// kernel's copy likes best; larger bodies simply take several.
+    /// A buffer holds sixteen pipelined requests with small bodies, and the kernel copies two pages
+    /// most efficiently. Larger bodies take several buffers.
     public var receiveBufferBytes: Int
     /// Completions of one batch. It bounds how long a turn can be, and with it how many replies
     /// are in memory before the first of them is sent.

@@ -1,11 +1,10 @@
 import Synchronization
 
-/// Where workers put the jobs of one shard when they are over: a stack that any thread pushes on
-/// and the shard takes whole, with one exchange each.
+/// Workers return one shard's finished jobs here. It is a stack: any thread pushes a job, and the
+/// shard takes all jobs, each with one atomic exchange.
 ///
-/// The list runs through the jobs themselves, so it needs no memory and can't be full. Because it
-/// is only ever taken whole, no job can leave and return between a worker's look and its exchange,
-/// which is what makes such a stack safe.
+/// The list is linked through the jobs, so it needs no memory and can't be full. It is safe from
+/// the ABA problem, because the shard only ever takes the whole list.
 @safe public struct CompletionInbox: @unchecked Sendable {
     /// Wakes the shard, by writing to its eventfd, say. Called on a worker's thread.
     public typealias Wake = @convention(c) (UInt) -> Void
@@ -33,10 +32,10 @@ import Synchronization
 
     public var isEmpty: Bool { unsafe state.pointee.top.load(ordering: .relaxed) == 0 }
 
-    /// All jobs that have come back since the last call, in the order in which they did, linked by
-    /// `next`. For the owning shard alone.
+    /// All jobs returned since the last call, oldest first, linked by `next`. Only the owning shard
+    /// may call it.
     public func drain() -> UnsafeMutablePointer<Job>? {
-        // The shard looks each turn: no exchange where there is nothing.
+        // The shard calls this every turn, so an empty inbox skips the exchange.
         if isEmpty { return nil }
         let top = unsafe state.pointee.top.exchange(0, ordering: .acquiring)
         var newest = unsafe UnsafeMutablePointer<Job>(bitPattern: top)
@@ -49,7 +48,7 @@ import Synchronization
         return unsafe ordered
     }
 
-    /// A worker's side. From the exchange on the job is its owner's again.
+    /// Called by a worker. After the exchange, the job belongs to its owner again.
     func post(_ job: UnsafeMutablePointer<Job>) {
         var top = unsafe state.pointee.top.load(ordering: .relaxed)
         while true {

@@ -5,9 +5,9 @@ import Glibc
 enum ControlGroup {
     /// The least of the limits on any group from ours up to the root; nil where there is none.
     ///
-    /// Inside a container the path of /proc/self/cgroup is often the host's and absent here; walking
-    /// up to the mount's root then finds the container's own files. The two closures read the limit
-    /// of the group in a folder, as each version writes it.
+    /// Inside a container the path of /proc/self/cgroup is often the host's and absent here;
+    /// walking up to the mount's root then finds the container's own files. The two closures read
+    /// the limit of the group in a folder, as each version writes it.
     static func tightest(
         of controller: String, read: (String) -> String?, version2: (String) -> Int?,
         version1: (String) -> Int?
@@ -36,9 +36,9 @@ enum ControlGroup {
         var path: String
     }
 
-    /// One line of /proc/self/cgroup, `id:controllers:path`, if it is about the controller: `0::…`
-    /// in version 2, its name among others in version 1. Version 1 is mounted by the controller's
-    /// name, or by the names of all that share the hierarchy.
+    /// Parses a line of /proc/self/cgroup, `id:controllers:path`, if it applies to the controller.
+    /// In version 2 that line is `0::…`; in version 1 it lists the controller. Version 1 is mounted
+    /// under the controller's name, or the names of all controllers that share the hierarchy.
     static func parseGroup(_ line: Substring, controller: String) -> Group? {
         let fields = line.split(separator: ":", maxSplits: 2, omittingEmptySubsequences: false)
         guard fields.count == 3 else { return nil }

@@ -1,12 +1,12 @@
 import CMachine
 
-/// What the process says of itself when it dies by its own fault.
+/// The report that the process prints when it crashes.
 ///
-/// A report of one write on fd 2: the signal, the address, the thread, the version and build id,
-/// and return addresses as offsets, to be decoded where the unstripped binary lies. The process
-/// then ends by the same signal, so a supervisor sees the truth.
+/// It is one write to fd 2: the signal, the address, the thread, the version, the build id, and
+/// return addresses as offsets. Decoding the offsets needs the unstripped binary. The process then
+/// ends by the same signal, so a supervisor sees the real cause.
 public enum CrashReport {
-    /// Call it first thing on the main thread. Threads of `Thread` join by themselves.
+    /// Call it first on the main thread. Threads started by `Thread` register themselves.
     public static func install(program: String, version: String) {
         unsafe program.withCString { program in
             unsafe version.withCString { version in unsafe crash_install(program, version) }

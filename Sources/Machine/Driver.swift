@@ -1,18 +1,18 @@
 import CMachine
 import Glibc
 
-/// What one thread asks of the kernel for its sockets: accept, receive, send, close, wait.
+/// The socket I/O of one thread: accept, receive, send, close, wait.
 ///
 /// A concrete enum over two drivers with one contract (a generic parameter would not specialise
 /// across modules, an existential would allocate). Requests are queued and submitted by `wait`,
 /// which returns what completed since, as a batch:
 ///
-/// - `receive` goes on until `pause`, the peer's end or `close`. Every buffer handed out is given
-///   back by `recycle`; running out of buffers parks a socket, it is never an error.
-/// - One send is in flight per socket, and it completes when all of its bytes have left.
-/// - After `close` the driver makes no more completions for the socket but `closed`, and memory that
-///   a send refers to stays valid until then. What the present batch still holds of the socket is
-///   the owner's to pass over (and its buffers to recycle).
+/// - `receive` continues until `pause`, EOF or `close`. The owner returns every buffer with
+///   `recycle`. Running out of buffers parks a socket and is never an error.
+/// - One send is in flight per socket. It completes when all of its bytes are sent.
+/// - After `close`, the only new completion for the socket is `closed`. The memory of a send must
+///   stay valid until then. The owner must skip the socket's remaining completions in the current
+///   batch, and recycle their buffers.
 ///
 /// A driver belongs to the thread that made it; only a `Waker` may be used from elsewhere.
 @safe public enum Driver {
@@ -50,7 +50,7 @@ import Glibc
         }
     }
 
-    /// Accepts connections on a listening socket until it says `acceptStopped`.
+    /// Accepts connections on a listening socket until the driver reports `acceptStopped`.
     public func accept(listener: UInt32, fd: Int32) {
         switch self {
         case .uring(let driver): unsafe driver.pointee.accept(listener: listener, fd: fd)
@@ -80,7 +80,7 @@ import Glibc
         }
     }
 
-    /// Asks for no more bytes. What is already on its way (a few buffers) may still arrive.
+    /// Stops receiving. A few buffers that are in flight may still arrive.
     public func pause(_ index: UInt32) {
         switch self {
         case .uring(let driver): unsafe driver.pointee.pause(index)
@@ -96,15 +96,15 @@ import Glibc
         }
     }
 
-    /// Whether a few sends at a time are handed to the kernel, instead of all of a turn's in one
-    /// call. A kernel that does not preempt itself lets nobody else have the processor within a
-    /// call, and a worker that has to send the disk its next step wants it now.
+    /// Whether to submit a few sends at a time, instead of a whole turn's sends in one call. A
+    /// non-preemptive kernel keeps the processor for the whole call. That would delay a worker that
+    /// must issue its next disk operation.
     public func sendInSlices(_ isWanted: Bool) {
         // With epoll each send is a call.
         if case .uring(let driver) = self { unsafe driver.pointee.sendsInSlices = isWanted }
     }
 
-    /// Ends the sending direction; the peer reads to its end and may still send.
+    /// Shuts down the sending direction. The peer reads EOF and may still send.
     public func finishSending(_ index: UInt32) {
         switch self {
         case .uring(let driver): unsafe driver.pointee.finishSending(index)
@@ -140,16 +140,16 @@ import Glibc
         }
     }
 
-    /// Submits what was asked and waits until something completes or the time is over. 0 looks
-    /// without waiting, nil waits for ever. The batch is valid until the next call.
+    /// Submits the queued requests and waits for a completion or the timeout. 0 polls, and nil
+    /// waits for ever. The batch is valid until the next call.
     public func wait(timeoutMs: UInt64?) -> UnsafeBufferPointer<Completion> {
         unsafe wait(
             timeoutNs: timeoutMs.map { $0.multipliedReportingOverflow(by: 1_000_000) }
                 .map { $0.overflow ? .max : $0.partialValue })
     }
 
-    /// The same, for those to whom a millisecond is long: a load generator's next request is due
-    /// at a nanosecond. The kernel still rounds by the thread's timer slack.
+    /// Waits with a timeout in nanoseconds, which a load generator needs to time its requests. The
+    /// kernel still rounds by the thread's timer slack.
     public func wait(timeoutNs: UInt64?) -> UnsafeBufferPointer<Completion> {
         switch self {
         case .uring(let driver): unsafe driver.pointee.wait(timeoutNs: timeoutNs)
@@ -174,8 +174,8 @@ import Glibc
         }
     }
 
-    /// Whether the last batch was full, so that more waits behind it, perhaps somebody's request.
-    /// Work that can wait should make few completions until it is not.
+    /// Whether the last batch was full, so that client requests may be waiting. While this is true,
+    /// background work should cause few completions.
     public var isBehind: Bool {
         switch self {
         case .uring(let driver): unsafe driver.pointee.isBehind
@@ -184,15 +184,15 @@ import Glibc
     }
 }
 
-/// Ends a driver's `wait` from another thread: an eventfd. It is made before the driver, and by the
-/// code that starts the threads, so that shards know each other's before the first of them runs.
+/// An eventfd that ends a driver's `wait` from another thread. The code that starts the threads
+/// creates it before the driver, so every shard knows all wakers before any shard runs.
 public struct Waker: Sendable {
     let fd: Int32
 
     /// For a worker's `CompletionInbox`, which can carry a number and nothing more.
     public var descriptor: Int32 { fd }
 
-    /// The same waker again from its number.
+    /// Recreates a waker from its descriptor.
     public init(descriptor: Int32) { fd = descriptor }
 
     public static func make() throws(SystemError) -> Waker {
@@ -207,6 +207,6 @@ public struct Waker: Sendable {
         _ = unsafe write(fd, &one, 8)
     }
 
-    /// Only once nobody can wake or wait any more.
+    /// Call it only when no thread can wake or wait any more.
     public func close() { Glibc.close(fd) }
 }

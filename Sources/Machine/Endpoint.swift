@@ -1,28 +1,28 @@
-/// What a driver remembers of one open socket. Plain data in a slab: its index is the
-/// connection's, its generation tells an old operation's completion from a new socket's.
+/// A driver's state for one open socket. It is plain data in a slab, at the connection's index. The
+/// generation distinguishes stale completions from those of the current socket.
 @safe struct Endpoint {
     struct Flags: OptionSet {
         let rawValue: UInt16
         init(rawValue: UInt16) { self.rawValue = rawValue }
         /// The slot holds a socket.
         static let open = Flags(rawValue: 1 << 0)
-        /// The owner wants to be told of received bytes.
+        /// The owner wants to receive bytes.
         static let wantsReceive = Flags(rawValue: 1 << 1)
-        /// io_uring: a receive is with the kernel. epoll: the socket may have bytes to read.
+        /// io_uring: a receive is in flight. epoll: the socket may have bytes to read.
         static let receiving = Flags(rawValue: 1 << 2)
         static let sending = Flags(rawValue: 1 << 3)
-        /// io_uring: a cancel is with the kernel.
+        /// io_uring: a cancel is in flight.
         static let cancelling = Flags(rawValue: 1 << 4)
         static let closing = Flags(rawValue: 1 << 5)
         /// Waits in a list: for a receive buffer (io_uring), for its turn to be read (epoll).
         static let listed = Flags(rawValue: 1 << 6)
         /// epoll: the peer has ended, so a short read does not mean that the socket is empty.
         static let hungUp = Flags(rawValue: 1 << 7)
-        /// io_uring: the kernel was asked to tell when the socket takes bytes again.
+        /// io_uring: a poll for writability is armed.
         static let watching = Flags(rawValue: 1 << 8)
         /// io_uring: the rest of a send waits until the socket is writable.
         static let blocked = Flags(rawValue: 1 << 9)
-        /// io_uring: it was told while a send was on its way.
+        /// io_uring: the poll reported writability while a send was in flight.
         static let writable = Flags(rawValue: 1 << 10)
     }
 
@@ -33,8 +33,8 @@
     var sendCount: Int
 }
 
-/// What every operation carries through the kernel and back: its kind, the socket's slot, and the
-/// slot's generation, so that a completion which outlives its socket is recognised.
+/// The user data of a kernel operation: its kind, the socket's slot and the slot's generation. The
+/// generation identifies a completion that outlives its socket.
 struct Operation {
     enum Kind: UInt8 { case none, accept, receive, send, watch, cancel, wake }
 

@@ -4,12 +4,12 @@ import Glibc
 /// The driver over epoll, for kernels and containers that refuse io_uring. See `Driver` for the
 /// contract.
 ///
-/// Sockets are registered once, edge-triggered, in both directions. Sends are tried at once, which
-/// nearly always is the whole of it; receives are done by `wait`, one a turn for each socket that
-/// has bytes, so that a fast sender takes its turn like everybody.
+/// Sockets are registered once, edge-triggered, in both directions. A send is tried at once and
+/// nearly always completes. `wait` does one receive per turn for each readable socket, so that a
+/// fast sender can't starve the others.
 @safe public struct EpollDriver: ~Copyable {
     static let listenersMax = 8
-    /// Connections accepted in one turn before the rest of the batch has its say.
+    /// The most connections accepted in one turn before the rest of the batch is handled.
     private static let acceptsPerTurn = 64
     private static let readable = UInt32(nt_epoll_in)
     private static let writable = UInt32(nt_epoll_out)
@@ -27,7 +27,7 @@ import Glibc
     private let endpointPages: Pages
     private let bufferPages: Pages
     private var freeBuffers: FreeList
-    /// Receive buffers that stay warm.
+    /// The number of free receive buffers that stay resident.
     private static let warmBuffers = 16
     /// The last batch was full: more may have happened.
     private(set) var isBehind = false
@@ -84,7 +84,7 @@ import Glibc
     mutating func accept(listener: UInt32, fd: Int32) {
         invariant(listener < UInt32(Self.listenersMax), "listener \(listener) is out of range")
         unsafe listenerFDs[Int(listener)] = fd
-        // Accepting goes on until there is nobody left, which must not block.
+        // The driver accepts until the backlog is empty, so accept must not block.
         _ = fcntl(fd, F_SETFL, O_NONBLOCK)
         watch(fd, Self.readable, mark: Self.listenerMark | UInt64(listener))
     }
@@ -139,8 +139,8 @@ import Glibc
     mutating func close(_ index: UInt32) {
         let endpoint = unsafe endpoints + Int(index)
         guard unsafe endpoint.pointee.flags.intersection([.open, .closing]) == .open else { return }
-        // Closing takes the socket out of the epoll set; what this batch still says of it is
-        // passed over by the generation in its mark.
+        // Closing removes the socket from the epoll set. Its remaining events in this batch are
+        // skipped, because their generation is stale.
         unsafe Glibc.close(endpoint.pointee.fd)
         unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.listed)
         own.append(Completion(.closed, index: index))
@@ -179,7 +179,7 @@ import Glibc
         return unsafe batch.all
     }
 
-    /// Whole milliseconds go by the call that every kernel has; finer ones need 5.11.
+    /// Whole milliseconds use `epoll_wait`. Finer timeouts need Linux 5.11.
     private func waitForEvents(timeoutNs: UInt64?) -> Int32 {
         let eventsMax = Int32(limits.batchMax)
         guard let timeoutNs else { return unsafe epoll_wait(epollFD, events, eventsMax, -1) }
@@ -247,8 +247,8 @@ import Glibc
             endpoint.pointee.fd, bytes(ofBuffer: buffer), limits.receiveBufferBytes,
             Int32(MSG_DONTWAIT))
         if count > 0 {
-            // A short read of a stream empties it, so the next bytes are a new edge; unless the
-            // peer has ended, which is reported only once.
+            // A short read empties the socket, so new bytes trigger a new edge. The exception is a
+            // hang-up, which epoll reports only once.
             if count < limits.receiveBufferBytes, unsafe !endpoint.pointee.flags.contains(.hungUp) {
                 unsafe endpoint.pointee.flags.remove(.receiving)
             } else {

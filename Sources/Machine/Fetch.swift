@@ -1,11 +1,11 @@
 internal import CMachine
 
-/// A document from elsewhere, over HTTPS and nothing else. Blocks for seconds: for a thread that may wait.
+/// Downloads a document, over HTTPS only. It can block for seconds, so use a thread that may wait.
 public enum Fetch {
     public static let timeoutMs = 5_000
     public static let bytesMax = 1 << 20
 
-    /// Why there is no document, in words for the operator.
+    /// Why the download failed, as a message for the operator.
     public struct Fault: Error, Sendable {
         public let reason: String
     }

@@ -1,11 +1,10 @@
 import CMachine
 
-/// What is asked of an open file that somebody may have deleted.
+/// Detects whether an open file has been deleted.
 public enum FileName {
-    /// Whether the file has a name left; false as well where the kernel doesn't say.
+    /// Whether the file still has a link. Also false if the kernel does not report it.
     ///
-    /// Not fstat(2): whose answer has the file's times in it, and a file whose times were asked for
-    /// gets a new one with its next write. On ext4 every sync then writes the inode, too: 250 us
-    /// instead of 175.
+    /// It avoids fstat(2), which reads the file's timestamps. After such a read, the next write
+    /// updates them. On ext4 every sync then also writes the inode: 250 us instead of 175.
     public static func isThere(_ fd: Int32) -> Bool { machine_has_name(fd) == 1 }
 }

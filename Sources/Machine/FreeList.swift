@@ -1,13 +1,13 @@
-/// Numbers of equal parts of a reservation that nobody uses now. What was given back last is taken
-/// first, so that little is touched. What was not taken between two looks is cold, and its memory
-/// goes back to the kernel: a burst costs memory for as long as it lasts.
+/// The indices of the free, equal-sized parts of a memory reservation. Parts are reused last-in
+/// first-out, so few pages are touched. A part that stays free between two calls of `cool` returns
+/// its memory to the kernel. So a burst costs memory only while it lasts.
 @safe struct FreeList: ~Copyable {
     private let pages: Pages
     private let numbers: UnsafeMutablePointer<UInt32>
     /// How many entries at the top keep their memory even when unused.
     private let kept: Int
     private(set) var count = 0
-    /// The fewest there were since the last look: those at the bottom were not taken since.
+    /// The lowest `count` since the last `cool`. The entries below it have not been used since.
     private var fewest = 0
     /// How many entries at the bottom have no memory.
     private var bare = 0
@@ -35,12 +35,12 @@
         count += 1
     }
 
-    /// Whether there is memory that may turn out to be cold.
+    /// Whether some free parts still have memory that `cool` might release.
     var isWarm: Bool { min(bare, fewest) < count - kept }
 
     /// Releases the memory of a limited number of unused parts. True: it stopped at the limit.
     mutating func cool(_ reservation: borrowing Pages, partBytes: Int, most: Int) -> Bool {
-        // What was taken since the last look has been used again.
+        // Parts taken since the last call are resident again.
         if fewest < bare { bare = fewest }
         let cold = min(fewest, count - kept)
         let end = min(cold, bare + most)

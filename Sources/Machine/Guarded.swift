@@ -1,11 +1,11 @@
 import Glibc
 
-/// A value behind a lock, for what several threads look at now and then. Nothing on the way of a
-/// request takes one.
+/// A value behind a lock, for data that several threads use occasionally. The request path takes no
+/// such lock.
 ///
-/// `Synchronization.Mutex` would do the same with less memory, but ThreadSanitizer does not see into
-/// it and reports what it guards; it knows `pthread_mutex_t`. The lock must not move, so it has
-/// memory of its own.
+/// `Synchronization.Mutex` would need less memory, but ThreadSanitizer does not understand it and
+/// reports false races. It does understand `pthread_mutex_t`. The lock must not move, so it is
+/// allocated separately.
 @safe public final class Guarded<Value: ~Copyable>: @unchecked Sendable {
     private let lock: UnsafeMutablePointer<pthread_mutex_t>
     private var value: Value

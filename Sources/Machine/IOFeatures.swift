@@ -1,5 +1,5 @@
-/// The features of io_uring that came one kernel after another. A start-up mask hides them one by
-/// one, so that what an older kernel gives is tested on a newer one.
+/// Features of io_uring that depend on the kernel version. A start-up mask can hide each one, so
+/// that the behaviour on an older kernel can be tested on a newer one.
 public struct IOFeatures: OptionSet, Sendable {
     public let rawValue: UInt32
     public init(rawValue: UInt32) { self.rawValue = rawValue }

@@ -1,6 +1,6 @@
 import Glibc
 
-/// Finds out at start which driver this kernel, sandbox and configuration really carry.
+/// Finds out at start which driver works with this kernel, sandbox and configuration.
 ///
 /// Being able to create a ring says little: some sandboxes refuse single operations. So the probe
 /// does what the shard will do, with the same code: it sets up a whole driver, receives a byte
@@ -11,8 +11,8 @@ public enum IOProbe {
         case epoll(why: String)
     }
 
-    /// The ladder: with everything that is not masked; then without what came with 6.0 and 6.1;
-    /// then no ring at all.
+    /// Tries io_uring with all unmasked features, then without those of Linux 6.0 and 6.1. Falls
+    /// back to epoll.
     public static func choose(allowed: IOFeatures) -> Choice {
         let newest: IOFeatures = [.deferTaskrun, .singleIssuer]
         var lastError: SystemError? = nil
@@ -22,7 +22,7 @@ public enum IOProbe {
                 return .uring(features)
             } catch {
                 lastError = error
-                // Only a flag that the kernel does not know is worth another rung.
+                // Retry with fewer features only if the kernel rejected an unknown flag.
                 if error.code != EINVAL { break }
             }
         }

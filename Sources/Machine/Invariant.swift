@@ -23,8 +23,8 @@ func invariantBroken(_ message: () -> String, file: StaticString, line: UInt) ->
     crash_abort()
 }
 
-/// Writes all of `bytes` where the descriptor lets us; gives up in silence where it doesn't, since
-/// the callers have nowhere left to complain.
+/// Writes all of `bytes`. It stops silently on an error, because the callers have nowhere to report
+/// it.
 func writeAll(to descriptor: Int32, _ bytes: UnsafeRawBufferPointer) {
     var sent = 0
     while sent < bytes.count {

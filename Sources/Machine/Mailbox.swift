@@ -3,31 +3,30 @@ public import Synchronization
 /// Messages from one shard to one other, without a lock: a ring of bytes with one writing and one
 /// reading thread.
 ///
-/// A message is written where it will be read, so it is never copied: `reserve` hands out the
-/// room, `publish` shows everything reserved so far with a single store, `next` lends the bytes,
-/// and `consume` gives all the room back with a single store. Each side remembers what it last saw
-/// of the other's position and looks again only when that is not enough, so a batch moves each of
-/// the two shared cache lines about once.
+/// A message is written in place and never copied. `reserve` returns room, and `publish` makes all
+/// reserved messages visible with one store. `next` lends a message's bytes, and `consume` frees
+/// all read messages with one store. Each side caches the other's position and reloads it only when
+/// needed, so a batch transfers each of the two shared cache lines about once.
 ///
 /// A record is 8 bytes of header and the message, rounded up to 8. One that would cross the end of
 /// the ring starts over at its beginning; a header there says to skip the rest.
 ///
-/// Full is an ordinary answer: `reserve` returns nil, and the caller keeps the work for later. Two
-/// shards that write to each other must go on *reading* meanwhile, or both wait for ever.
+/// A full ring is not an error: `reserve` returns nil, and the caller retries later. Two shards
+/// that write to each other must keep *reading* meanwhile, or they deadlock.
 public struct Mailbox: ~Copyable, @unchecked Sendable {
     /// 256 KiB hold some two thousand requests of 100 bytes: more than a turn of a busy shard
     /// makes, and little enough that the pairs of a 16-core machine take 60 MiB only when all are
     /// full.
     public static let capacityDefault = 256 * 1024
 
-    /// A ring of less has no room for a message beside its header at every position.
+    /// A smaller ring could not fit a message and its header at every position.
     public static let capacityMin = 64
 
     @usableFromInline static let headerBytes = 8
     /// In place of a length: the rest of the ring is unused.
     @usableFromInline static let skipMark = UInt32.max
 
-    /// What each side writes is two cache lines apart from what the other writes: processors fetch
+    /// The writer's and the reader's fields are two cache lines apart, because processors fetch
     /// lines in pairs.
     private static let tailOffset = 0
     private static let writingOffset = 128
@@ -43,7 +42,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
     public let writer: Writer
     public let reader: Reader
 
-    /// `capacity` is a power of two; the memory becomes real as messages first pass over it.
+    /// `capacity` is a power of two. Pages become resident when messages first use them.
     public init(capacity: Int = capacityDefault) throws(SystemError) {
         invariant(
             capacity >= Mailbox.capacityMin && capacity.nonzeroBitCount == 1
@@ -130,14 +129,13 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             return unsafe data + index + Mailbox.headerBytes
         }
 
-        /// Whether `reserve` would succeed: for a shard that keeps a message back because the ring was
-        /// full, the question to repeat between falling asleep and blocking. The reader then has
-        /// to ask this shard's `WakeFlag` after `consume`.
+        /// Whether `reserve` would succeed. A shard that waits for room must check this again after
+        /// `fallAsleep` and before it blocks. The reader must then check that shard's `WakeFlag`
+        /// after `consume`.
         @inlinable
         public func hasRoom(_ byteCount: Int) -> Bool { endOfRecord(byteCount) != nil }
 
-        /// Where the ring's position would be after a record for this many bytes; nil if the reader
-        /// has not yet left that room.
+        /// The ring position after a record of this size; nil if the reader has not freed the room.
         @inlinable @inline(__always)
         func endOfRecord(_ byteCount: Int) -> UInt64? {
             let need = Mailbox.recordBytes(byteCount)
@@ -172,7 +170,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             unsafe state.pointee.reserved != state.pointee.published
         }
 
-        /// Shows the reader everything reserved so far. Afterwards ask the reader's `WakeFlag`.
+        /// Makes all reserved messages visible. Afterwards, check the reader's `WakeFlag`.
         @inlinable
         public func publish() {
             let reserved = unsafe state.pointee.reserved
@@ -200,8 +198,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             self.capacity = capacity
         }
 
-        /// Whether there is nothing to read: the question to repeat between falling asleep and
-        /// blocking.
+        /// Whether there is nothing to read. Check it again after `fallAsleep`, before blocking.
         @inlinable
         public var isEmpty: Bool {
             unsafe state.pointee.read == tail.pointee.load(ordering: .acquiring)
@@ -232,7 +229,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
                 start: data + index + Mailbox.headerBytes, count: byteCount)
         }
 
-        /// Gives back the room of everything read so far: once a batch.
+        /// Frees the room of all messages read so far. Call it once per batch.
         @inlinable
         public func consume() {
             let read = unsafe state.pointee.read
@@ -251,11 +248,11 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
 /// Whether a shard sleeps, so that its peers pay for a wake-up (a system call, and 50 µs on a
 /// halted processor) only when there is somebody to wake.
 ///
-/// The sleeper says `fallAsleep`, looks at all of its mailboxes once more, and blocks only if they
-/// are empty; awake again, by whatever cause, it says `wakeUp`. A writer publishes, then asks
-/// `claimWake`, and wakes the sleeper if the answer is yes. Both sides store before they look, with
-/// a full fence in between, so at least one of them sees the other: a message can't be overlooked.
-/// Of many writers exactly one gets a yes per sleep.
+/// The sleeper calls `fallAsleep`, checks all its mailboxes again, and blocks only if they are
+/// empty. When it wakes for any reason, it calls `wakeUp`. A writer publishes, then wakes the
+/// sleeper if `claimWake` returns true. Both sides store before they load, with a full fence in
+/// between. So at least one sees the other's store, and no wake-up is lost. `claimWake` returns
+/// true to exactly one writer per sleep.
 @safe public struct WakeFlag: @unchecked Sendable {
     @usableFromInline let asleep: UnsafeMutablePointer<Atomic<UInt32>>
 
@@ -279,7 +276,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
         atomicMemoryFence(ordering: .sequentiallyConsistent)
     }
 
-    /// The sleeper's side: it looks by itself again.
+    /// The sleeper's side: it polls its mailboxes again and needs no wake-up.
     @inlinable
     public func wakeUp() {
         unsafe asleep.pointee.store(0, ordering: .relaxed)

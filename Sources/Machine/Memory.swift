@@ -2,14 +2,15 @@ import CMachine
 
 /// How much memory this process may really use.
 public enum Memory {
-    /// Bytes: the machine's memory or the cgroup's limit, whichever is less; nil where neither can be
-    /// found out.
+    /// Bytes: the machine's memory or the cgroup's limit, whichever is less; nil where neither can
+    /// be found out.
     public static func available() -> Int? { available(read: ControlGroup.read(path:)) }
 
-    /// What was freed since in small pieces goes back to the kernel, as far as whole pages are free.
+    /// Returns the heap's completely free pages to the kernel.
     public static func giveBackFreed() { machine_trim_heap() }
 
-    /// Long blocks go back as soon as they are freed, so that a bound on what is held is one on memory.
+    /// Makes the allocator return large blocks to the kernel as soon as they are freed. A limit on
+    /// allocated bytes then also limits resident memory.
     public static func returnLongBlocks() { machine_return_long_blocks() }
 
     static func available(read: (String) -> String?) -> Int? {

@@ -25,8 +25,7 @@ import Glibc
         unsafe base.bindMemory(to: type, capacity: byteCount / MemoryLayout<T>.stride)
     }
 
-    /// Whole pages of a reservation that hold nothing worth keeping: they cost nothing again, and are
-    /// zero when they are touched next.
+    /// Returns whole pages to the kernel. Their content is lost, and they next read as zero.
     func giveBack(_ offset: Int, _ byteCount: Int) {
         invariant(offset >= 0 && offset + byteCount <= self.byteCount, "gives back too much")
         unsafe _ = madvise(base + offset, byteCount, MADV_DONTNEED)

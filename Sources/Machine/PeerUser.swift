@@ -1,10 +1,10 @@
 internal import CMachine
 import Glibc
 
-/// Whose process has the other end of a connection.
+/// Identifies the user of the process at the other end of a connection.
 public enum PeerUser {
-    /// Whether it is a process of this machine that runs as this one's user. False also where the kernel
-    /// does not say.
+    /// Whether the peer is a local process with the same user as ours. Also false if the kernel
+    /// does not report it.
     public static func isOwn(_ socket: Int32) -> Bool {
         let user = machine_peer_user(socket)
         return user >= 0 && user == Int(geteuid())

@@ -1,5 +1,5 @@
-/// The bounded queue of completions that a driver made itself, outside the kernel's own queue:
-/// sockets closed at once, sends that failed at once. Grows as far as there are sockets.
+/// Completions that the driver creates without the kernel, for immediate closes and immediate send
+/// failures. The number of sockets bounds its size.
 @safe struct CompletionList: ~Copyable {
     private(set) var base: UnsafeMutablePointer<Completion>
     private(set) var count = 0
@@ -31,8 +31,8 @@
     deinit { unsafe base.deallocate() }
 }
 
-/// Numbers of sockets or slots that wait for their turn, in order of arrival, each at most once (a
-/// flag where the number leads to sees to that), so the capacity is how many there are.
+/// A FIFO queue of socket or slot indices. A flag in each socket or slot ensures that it is queued
+/// at most once, so the capacity equals the number of sockets or slots.
 @safe public struct IndexQueue: ~Copyable {
     private let pages: Pages
     @usableFromInline let base: UnsafeMutablePointer<UInt32>
@@ -74,7 +74,7 @@
             var tail = head + waiting - 1
             if tail >= capacity { tail -= capacity }
             head = head == 0 ? capacity - 1 : head - 1
-            // The queue is as long as before: where it is full, both are one place.
+            // The length does not change. In a full queue, `head` and `tail` are equal here.
             unsafe base[head] = base[tail]
         }
     }

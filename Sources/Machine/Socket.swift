@@ -1,6 +1,7 @@
 import Glibc
 
-/// A host and port as people write them, resolved: `127.0.0.1:6660`, `[::1]:6660`, `localhost:6660`.
+/// A host and port as people write them, resolved: `127.0.0.1:6660`, `[::1]:6660`,
+/// `localhost:6660`.
 public struct SocketAddress: Sendable {
     var storage: sockaddr_storage
     var length: socklen_t
@@ -39,7 +40,7 @@ public struct SocketAddress: Sendable {
         unsafe named { unsafe getsockname(fd, $0, $1) }
     }
 
-    /// Begins a connection without waiting for it: the socket can be written to once the connection stands or has
+    /// Starts a non-blocking connect. The socket becomes writable once the connect has succeeded or
     /// failed (SO_ERROR). The caller closes it.
     public func beginConnection() throws(SystemError) -> Int32 {
         let kind = SOCK_STREAM.rawValue | SOCK_CLOEXEC.rawValue | SOCK_NONBLOCK.rawValue
@@ -113,15 +114,15 @@ public struct SocketAddress: Sendable {
 
 /// A listening TCP socket, owned: it closes with its owner.
 @safe public struct Listener: ~Copyable {
-    /// What the kernel queues between two turns of the accepting shard; it caps it itself at
-    /// net.core.somaxconn.
+    /// The most connections queued between two turns of the accepting shard. The kernel caps this
+    /// at net.core.somaxconn.
     private static let backlog: Int32 = 4096
 
     public let fd: Int32
-    /// The address really bound: a port of 0 has become one.
+    /// The bound address. For port 0, it has the port that the kernel chose.
     public let address: SocketAddress
 
-    /// `pause` passes the time while somebody has the address.
+    /// `pause` waits between retries while the address is in use.
     public static func listen(
         on wanted: SocketAddress, pause: (_ milliseconds: Int) -> Void = sleep
     ) throws(SystemError) -> Listener {
@@ -134,7 +135,7 @@ public struct SocketAddress: Sendable {
         // A restart must not wait for the connections of the last run to leave TIME_WAIT. Two
         // listeners on one port stay impossible: SO_REUSEPORT is not set.
         unsafe setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, socklen_t(MemoryLayout<Int32>.size))
-        // Accepted sockets inherit it: replies are gathered here, not by the kernel.
+        // Accepted sockets inherit TCP_NODELAY. We batch replies, so the kernel need not.
         unsafe setsockopt(
             fd, Int32(IPPROTO_TCP), TCP_NODELAY, &on, socklen_t(MemoryLayout<Int32>.size))
         if let code = bind(fd, wanted, pause) {
@@ -162,9 +163,9 @@ public struct SocketAddress: Sendable {
         self.address = address
     }
 
-    /// Binds, and answers what went wrong. The kernel takes a ring apart some time after its process
-    /// has ended, and until then the ring's listener is there: who starts a node again right after it
-    /// was killed must not hear that somebody else has its address.
+    /// Binds, and returns the errno on failure. It retries while the address is in use: the kernel
+    /// tears down an io_uring some time after its process ends, and the listener lives until then.
+    /// A restart right after a kill must not fail for that reason.
     private static func bind(
         _ fd: Int32, _ wanted: SocketAddress, _ pause: (_ milliseconds: Int) -> Void
     ) -> Int32? {
@@ -186,7 +187,7 @@ public struct SocketAddress: Sendable {
         usleep(useconds_t(milliseconds * 1000))
     }
 
-    /// How long an address may be in use before it is somebody else's.
+    /// How long to retry before concluding that another process owns the address.
     private static let inUseMs = 1000
     private static let inUsePauseMs = 5
 
@@ -216,7 +217,7 @@ extension SocketAddress {
             Int32(storage.ss_family), Int32(SOCK_STREAM.rawValue) | Int32(SOCK_CLOEXEC.rawValue), 0)
     }
 
-    /// Connects a socket, and waits for that.
+    /// Connects a socket, blocking until the attempt ends.
     public func connectStream(_ fd: Int32) -> Bool {
         unsafe withUnsafePointer(to: storage) { pointer in
             unsafe pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) { address in

@@ -1,11 +1,12 @@
 import CMachine
 
-/// The pages of code that were needed once: by the start of the process, the first login, a snapshot.
+/// The pages of code that were needed once: by the start of the process, the first login, a
+/// snapshot.
 public enum StartupPages {
-    /// Gives them back. Starting runs a lot of code once (options, log lines, name resolution) in a
-    /// large executable; on a small machine those pages are better somebody else's. With each page that
-    /// is needed the kernel maps the fifteen around it, so after a while nearly all are there.
+    /// Releases these pages. Start-up runs much code only once (options, log lines, name
+    /// resolution), and a small machine has better uses for that memory. On each page fault the
+    /// kernel also maps the fifteen nearby pages, so in time nearly all become resident.
     ///
-    /// What is needed again is mapped again, for some microseconds a page.
+    /// A page that is needed again is mapped again, which takes a few microseconds.
     public static func forget() { machine_forget_startup_pages() }
 }

@@ -55,17 +55,16 @@ public struct Thread: ~Copyable {
 
     deinit { pthread_detach(handle) }
 
-    /// How a thread takes its turns on a processor that others want, too.
+    /// The scheduling policy of a thread that shares a processor.
     public enum Turns: Sendable {
         case fair
-        /// A little work, at once: it runs as soon as it wakes.
+        /// For short, urgent work: the thread runs as soon as it wakes.
         case promptly
-        /// Much work, when nobody else wants to.
+        /// For long work: the thread runs when the processor is otherwise idle.
         case inBackground
     }
 
-    /// Says how the calling thread takes its turns from now on. A kernel that refuses changes nothing
-    /// but times.
+    /// Sets the calling thread's scheduling policy. If the kernel refuses, only timing is affected.
     public static func take(_ turns: Turns) {
         switch turns {
         case .fair: break

@@ -1,11 +1,11 @@
 /// The deadlines of one shard: up to `capacity` of them, each known by a small number, usually the
 /// slot of its connection.
 ///
-/// Eight levels of 64 slots each; a level's slot is as wide as the whole level below. A deadline
-/// lies in the level of the highest base-64 digit in which it differs from the present, so
-/// setting, moving and cancelling are a few stores, and a deadline moves down a level at most once
-/// each. Occupied slots are bits, so time that passes over empty slots costs nothing, be it days,
-/// and an idle shard can sleep until `nextDeadlineMs` without a tick.
+/// There are eight levels of 64 slots, and one slot spans the whole level below. A deadline's level
+/// is the highest base-64 digit in which it differs from the current tick. So setting, moving and
+/// cancelling take a few stores, and a deadline cascades at most once per level. A bitmap marks the
+/// occupied slots, so skipping even days of empty slots costs nothing. An idle shard can sleep
+/// until `nextDeadlineMs` without ticks.
 ///
 /// A deadline never fires early, and late by less than a tick plus the caller's own delay. Those
 /// that fall due together fire in the order of their ticks. All times are milliseconds of one
@@ -31,16 +31,16 @@
     /// are kept at it.
     private static let tickMax: UInt64 = 1 << (digitBits * UInt64(levels)) - 1
 
-    /// The list heads come first in the memory: one a slot, then the one of what has fired.
+    /// The list heads come first in memory: one per slot, then the head of the expired list.
     private static let expiredHead = UInt32(slotsPerLevel * levels)
     private static let headCount = slotsPerLevel * levels + 1
 
-    /// 16 bytes, four a cache line: the neighbours in the list of the slot, and where that is.
+    /// An entry's list neighbours and its position on the wheel. 16 bytes: four per cache line.
     private struct Entry {
         var next: UInt32
         var prev: UInt32
-        /// The tick above, the head's number plus one in the lowest 16 bits: all zeroes, as the
-        /// kernel hands out memory, is an entry that is not scheduled.
+        /// The upper bits hold the tick, and the lowest 16 hold the head's number plus one. So
+        /// zeroed memory from the kernel means "not scheduled".
         var place: UInt64
 
         var head: UInt32 { UInt32(truncatingIfNeeded: place & 0xffff) &- 1 }
@@ -50,12 +50,12 @@
     private let memory: Pages
     private let entries: UnsafeMutablePointer<Entry>
     private var occupied: InlineArray<8, UInt64> = .init(repeating: 0)
-    /// The last tick that has been handled: all entries on the wheel lie after it.
+    /// The last tick that was handled. All entries on the wheel are later.
     private var elapsed: UInt64
 
     /// The ids are `0 ..< capacity`.
     public let capacity: Int
-    /// How many are scheduled, those included that have fallen due and were not yet taken.
+    /// The number of scheduled deadlines, including expired ones that were not yet taken.
     public private(set) var scheduledCount = 0
 
     public init(capacity: Int, nowMs: UInt64) throws(SystemError) {
@@ -72,9 +72,8 @@
         }
     }
 
-    /// Sets the deadline of `id`, or moves it. One that has passed already fires at the next tick,
-    /// not in the round that is being handled, so that an owner who errs can't keep that round from
-    /// ending.
+    /// Sets or moves the deadline of `id`. A deadline in the past fires at the next tick, not in
+    /// the current round, so that a faulty caller can't make that round endless.
     public mutating func schedule(_ id: UInt32, at deadlineMs: UInt64) {
         let index = self.index(id)
         if unsafe entries[Int(index)].place != 0 { remove(index) }
@@ -84,8 +83,8 @@
         place(index, at: min(max(tick, elapsed + 1), TimerWheel.tickMax))
     }
 
-    /// Forgets the deadline of `id`, also one that has fallen due and was not yet taken. Nothing
-    /// happens where there is none.
+    /// Cancels the deadline of `id`, even if it has expired and was not yet taken. Does nothing if
+    /// there is none.
     public mutating func cancel(_ id: UInt32) {
         let index = self.index(id)
         if unsafe entries[Int(index)].place != 0 { remove(index) }
@@ -95,8 +94,8 @@
         unsafe entries[Int(index(id))].place != 0
     }
 
-    /// Lets the time pass: what has fallen due by `nowMs` can then be taken by `nextExpired`. A
-    /// clock that stands still or goes back changes nothing.
+    /// Advances the wheel to `nowMs`. `nextExpired` then returns the expired deadlines. A clock
+    /// that stands still or goes back changes nothing.
     public mutating func advance(to nowMs: UInt64) {
         let target = min(nowMs >> TimerWheel.tickBits, TimerWheel.tickMax - 1)
         guard target > elapsed else { return }
@@ -107,8 +106,8 @@
         elapsed = target
     }
 
-    /// Takes one of those that have fallen due, earliest first; it is no longer scheduled. An owner
-    /// who limits the work of a turn may stop in between and go on in the next.
+    /// Removes the earliest expired deadline and returns its id. To limit the work of a turn, the
+    /// caller may leave the rest for the next turn.
     public mutating func nextExpired() -> UInt32? {
         let index = unsafe entries[Int(TimerWheel.expiredHead)].next
         guard index != TimerWheel.expiredHead else { return nil }
@@ -118,9 +117,9 @@
 
     /// When to call `advance` next, or nil when nothing is scheduled.
     ///
-    /// Never later than the moment at which the next deadline fires. For a near one it is that
-    /// moment; for a far one it is the start of its slot, after which the next answer is finer. A
-    /// timeout of a minute costs two wake-ups this way.
+    /// It is never later than the next deadline fires. It is exact for a near deadline. For a far
+    /// one it is the start of that deadline's slot, and the next result is more precise. So a
+    /// timeout of a minute costs two wake-ups.
     public var nextDeadlineMs: UInt64? {
         if unsafe entries[Int(TimerWheel.expiredHead)].next != TimerWheel.expiredHead {
             return elapsed << TimerWheel.tickBits
@@ -133,9 +132,9 @@
         return id + UInt32(TimerWheel.headCount)
     }
 
-    /// The slot that begins first. The levels are in the order of time: all of a level's entries
-    /// share the higher digits with the present, those of the level above don't. Bits at or below
-    /// the present's own digit are never set.
+    /// The earliest occupied slot. Lower levels are earlier: a level's entries share their higher
+    /// digits with the current tick, and those of the level above don't. Bits at or below the
+    /// current tick's digit are never set.
     private func firstOccupied() -> (tick: UInt64, head: UInt32)? {
         for level in 0..<TimerWheel.levels where occupied[level] != 0 {
             let slot = UInt64(occupied[level].trailingZeroBitCount)
@@ -147,7 +146,7 @@
         return nil
     }
 
-    /// Spreads a slot whose time has come over the levels below; what is due goes to the fired.
+    /// Cascades a due slot into the lower levels. Expired entries go to the expired list.
     private mutating func empty(head: UInt32) {
         occupied[Int(head) / TimerWheel.slotsPerLevel] &= ~(1 << (UInt64(head) & 63))
         var index = unsafe entries[Int(head)].next
@@ -160,7 +159,7 @@
         }
     }
 
-    /// Appends an entry that is in no list to the one that its tick asks for.
+    /// Appends an unlinked entry to the list for its tick.
     private mutating func place(_ index: UInt32, at tick: UInt64) {
         var head = TimerWheel.expiredHead
         if tick > elapsed {

@@ -2,20 +2,20 @@ import CLiburing
 import CMachine
 import Glibc
 
-/// The driver over io_uring: multishot accept and receive into provided buffers, one system call
-/// a turn. See `Driver` for the contract; docs/decisions/0001 for why it has a sibling.
+/// The io_uring driver: multishot accept and receive into provided buffers, one system call per
+/// turn. See `Driver` for the contract, and docs/decisions/0001 for why an epoll driver exists too.
 @safe public struct UringDriver: ~Copyable {
     /// Requests queued before a submission is forced in the middle of a turn.
     private static let submissionsMax: UInt32 = 1024
-    /// Completions that wait in the kernel's queue; past it the kernel keeps a slower list.
+    /// The size of the completion queue. On overflow the kernel uses a slower list.
     private static let completionsMax: UInt32 = 8192
     private static let bufferGroup: UInt16 = 1
     static let listenersMax = 8
     /// The size of a slice while other threads want the processor.
     private static let sliceMax: UInt32 = 8
-    /// Receive buffers offered from the start. The kernel goes round all it is offered, so what is
-    /// offered is what is touched; more are offered once these were not enough, and kept back again
-    /// when they were not needed for a while.
+    /// The receive buffers offered at the start. The kernel cycles through all offered buffers, so
+    /// all become resident. The driver offers more when they run out, and withdraws the extra ones
+    /// when they have not been needed for a while.
     private static let buffersAtFirst = 32
 
     let ring: UnsafeMutablePointer<io_uring>
@@ -32,14 +32,14 @@ import Glibc
     /// Buffers put back into the ring's memory and not yet shown to the kernel.
     private var buffersReturned: Int32 = 0
     private var buffersOffered = 0
-    /// As many as should be offered; those above it are kept back as they come in.
+    /// The target number of offered buffers. Excess buffers are withdrawn when they are recycled.
     private var buffersWanted = 0
     private var buffersOut = 0
-    /// The most that were out at a time since memory was last given back.
+    /// The peak of `buffersOut` since memory was last released.
     private var buffersOutMost = 0
-    /// Those that are offered have no memory, as far as we could see to that.
+    /// The memory of the offered buffers has been released, as far as possible.
     private var areBare = true
-    /// Those that are not offered.
+    /// The buffers that are not offered to the kernel.
     private var spareBuffers: FreeList
     /// The last batch was full: more may have completed.
     private(set) var isBehind = false
@@ -211,7 +211,7 @@ import Glibc
         guard unsafe endpoint.pointee.flags.intersection([.open, .closing, .wantsReceive]) == .open
         else { return }
         unsafe endpoint.pointee.flags.insert(.wantsReceive)
-        // One that is still being cancelled is armed again when its last completion is here.
+        // A receive that is still being cancelled is armed again after its last completion.
         if unsafe !endpoint.pointee.flags.contains(.receiving),
             unsafe !endpoint.pointee.flags.contains(.listed)
         {
@@ -252,7 +252,7 @@ import Glibc
         guard unsafe endpoint.pointee.flags.intersection([.open, .closing]) == .open else { return }
         unsafe endpoint.pointee.flags.insert(.closing)
         unsafe endpoint.pointee.flags.remove(.wantsReceive)
-        // The rest of a blocked send is with us, not with the kernel.
+        // A blocked send is not in flight in the kernel.
         if unsafe endpoint.pointee.flags.contains(.blocked) {
             unsafe endpoint.pointee.flags.subtract([.sending, .blocked])
         }
@@ -291,12 +291,12 @@ import Glibc
     mutating func giveBack(most: Int) -> Bool {
         let needed = buffersOutMost
         buffersOutMost = 0
-        // Twice as many: while a batch is with its owner, the kernel fills the next one.
+        // Twice the peak: while the owner handles one batch, the kernel fills the next.
         buffersWanted = min(buffersOffered, max(Self.buffersAtFirst, needed * 2))
         areBare = needed == 0
-        // With deferred work the kernel writes into what it was offered only within a call of ours,
-        // and we have read all it told of that: nothing is in them, whether they come in soon or
-        // never.
+        // With deferred task work, the kernel fills offered buffers only during our system calls.
+        // If we have read all completions, these buffers are empty and their memory can be
+        // released.
         let isTold = unsafe nt_ring_ready(ring) == 0 && !io_uring_cq_has_overflow(ring)
         if buffersOffered > buffersWanted, buffersOut == 0, isTold,
             features.contains([.singleIssuer, .deferTaskrun])
@@ -314,8 +314,8 @@ import Glibc
         if parked.count > 0 { offerMore(buffersOffered) }
         showReturnedBuffers()
         armParked()
-        // Those still parked may have bytes while all that were armed have none: there must be
-        // another turn for them, and not only once something happens to come.
+        // Parked sockets may have bytes while the armed ones have none. So the driver must not
+        // block while it can arm more sockets.
         let hasMoreToArm = parked.count > 0 && buffersOut < buffersOffered
         let timeout = own.count > 0 || hasMoreToArm ? 0 : timeoutNs
         if timeout == 0 {
@@ -350,8 +350,8 @@ import Glibc
         } else {
             _ = unsafe io_uring_submit_and_wait(ring, 1)
         }
-        // Every failure here (a signal, the time being over, a full completion queue) is cured by
-        // reading the completions there are and coming back.
+        // Errors here (a signal, a timeout, a full completion queue) need no handling: the driver
+        // reads the available completions and is called again.
     }
 
     private mutating func understand(_ operation: Operation, result: Int32, flags: UInt32) {
@@ -432,7 +432,7 @@ import Glibc
             unsafe endpoint.pointee.sendBase =
                 unsafe endpoint.pointee.sendBase.unsafelyUnwrapped + Int(result)
             unsafe endpoint.pointee.sendCount -= Int(result)
-            // Only a send that takes nothing makes sure that the socket tells of room again.
+            // Send again: only a send that writes nothing guarantees a later writability event.
             submitSend(index)
         } else {
             unsafe endpoint.pointee.flags.remove(.sending)
@@ -440,11 +440,11 @@ import Glibc
         }
     }
 
-    /// The socket's buffer is full. A send that the kernel lets wait by itself would do for most
-    /// peers; but one that has ended its direction makes the kernel's poll report RDHUP for ever,
-    /// so the send would move to a worker thread, block that, and escape cancellation. So sends
-    /// never wait, and a multishot poll tells of each time that there is room again. It stays for
-    /// as long as the socket: most never need it, and who fills a buffer once does so again.
+    /// Handles a full socket buffer. A send that waits in the kernel would work for most peers. But
+    /// after a peer's half-close, poll reports RDHUP for ever. The send would then move to a kernel
+    /// worker thread, block it, and escape cancellation. So sends never wait, and a multishot poll
+    /// reports when there is room. Once armed, the poll lasts as long as the socket: most sockets
+    /// never need it, and a socket that fills its buffer once will do so again.
     private mutating func sendWhenWritable(_ index: UInt32) {
         let endpoint = unsafe endpoints + Int(index)
         if unsafe endpoint.pointee.flags.contains(.writable) { return submitSend(index) }
@@ -552,7 +552,7 @@ import Glibc
         parked.append(index)
     }
 
-    /// Arms sockets that ran out of buffers, as many as there are buffers again.
+    /// Arms sockets that ran out of buffers, one for each buffer that is free now.
     private mutating func armParked() {
         var free = buffersOffered - buffersOut
         while free > 0, let index = parked.popFirst() {
@@ -571,7 +571,7 @@ import Glibc
         let pending: Endpoint.Flags = [.receiving, .sending, .watching, .cancelling]
         guard unsafe endpoint.pointee.flags.isDisjoint(with: pending) else { return }
         unsafe Glibc.close(endpoint.pointee.fd)
-        // A parked number stays in its list and is passed over when its turn comes.
+        // A parked socket's index stays in the queue and is skipped when its turn comes.
         unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.listed)
         own.append(Completion(.closed, index: index))
     }

@@ -1,7 +1,7 @@
 import Glibc
 
-/// One piece of slow work, as the first member of memory that its owner keeps until the job comes
-/// back in its inbox.
+/// One piece of slow work. It is the first member of a struct that the owner keeps alive until the
+/// job returns to its inbox.
 ///
 /// The work is a plain function, which finds its arguments and leaves its results in the memory
 /// around the job:
@@ -36,15 +36,15 @@ import Glibc
 
 /// Threads for work that would stop a shard: password hashes, big files.
 ///
-/// The queue is bounded and a full one is an answer (503 to the client), since a promise to do it
-/// later would only hide the overload. A shard never waits here except for the short lock around a
-/// few pointers; results come back through the inbox of the job.
+/// The queue is bounded. A full queue refuses the job (503 to the client), because more queueing
+/// would only hide the overload. A shard waits here only for a short lock around a few pointers.
+/// Results return through the job's inbox.
 @safe public final class WorkerPool: @unchecked Sendable {
     /// One worker at a time hashes, one more works on files.
     public static let threadsDefault = 2
 
-    /// A password hash takes some 60 ms: the last of 64 waits four seconds for one worker. A client
-    /// is better told to come again than kept any longer.
+    /// A password hash takes about 60 ms, so the last of 64 jobs waits four seconds for one worker.
+    /// Beyond that, it is better to ask the client to retry.
     public static let queuedJobsMaxDefault = 64
 
     public enum Ending: Sendable {
@@ -98,7 +98,7 @@ import Glibc
         unsafe pthread_cond_init(wakeUp, nil)
     }
 
-    /// Every thread holds the pool, so only one that was shut down gets here.
+    /// Every thread retains the pool, so this runs only after shutdown.
     deinit {
         unsafe pthread_cond_destroy(wakeUp)
         unsafe pthread_mutex_destroy(mutex)
@@ -111,7 +111,8 @@ import Glibc
     /// the queue is full or the pool ends. Any thread may call it.
     public func submit(_ job: UnsafeMutablePointer<Job>) -> Bool {
         guard unsafe enqueue(job) else { return false }
-        // Not under the lock: on one processor the worker would wake only to wait for it.
+        // Signals outside the lock. On one processor the worker would otherwise wake and block on
+        // it.
         unsafe pthread_cond_signal(wakeUp)
         return true
     }
@@ -171,7 +172,7 @@ import Glibc
         }
     }
 
-    /// The next job, waited for; nil when there will be no more.
+    /// Waits for the next job. Returns nil when no more will come.
     private func take() -> UnsafeMutablePointer<Job>? {
         unsafe pthread_mutex_lock(mutex)
         defer { unsafe pthread_mutex_unlock(mutex) }
@@ -183,7 +184,7 @@ import Glibc
         return unsafe job
     }
 
-    /// The inbox is read first: the job is its owner's again the moment it lies there.
+    /// Reads `inbox` first, because the job belongs to its owner again as soon as it is posted.
     private static func comeBack(_ job: UnsafeMutablePointer<Job>, _ outcome: Job.Outcome) {
         let inbox = unsafe job.pointee.inbox
         unsafe job.pointee.outcome = outcome

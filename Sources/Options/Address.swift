@@ -6,7 +6,7 @@ public struct Address: Sendable, Equatable, CustomStringConvertible {
     public var host: String
     public var port: UInt16
 
-    /// What a host without a port means.
+    /// The port used when only a host is given.
     public static let portDefault: UInt16 = 6660
 
     public init(host: String, port: UInt16) {
@@ -14,8 +14,9 @@ public struct Address: Sendable, Equatable, CustomStringConvertible {
         self.port = port
     }
 
-    /// Reads `host:port`, `[ipv6]:port`, `port` (on 127.0.0.1), `:port` (on every IPv4 address of the
-    /// machine), and a bare IPv4 address, bracketed IPv6 address or `localhost` with the default port.
+    /// Reads `host:port`, `[ipv6]:port`, `port` (on 127.0.0.1), `:port` (on every IPv4 address of
+    /// the machine), and a bare IPv4 address, bracketed IPv6 address or `localhost` with the
+    /// default port.
     ///
     /// A bare word is not taken for a host: it is more likely a mistyped subcommand, and listening
     /// on some name by accident is hard to notice. A bare IPv6 address is refused because
@@ -65,7 +66,7 @@ public struct Address: Sendable, Equatable, CustomStringConvertible {
             || (Address.isIPv4(host[...]) && host.hasPrefix("127."))
     }
 
-    /// Every address of the machine: nothing another node could connect to.
+    /// Whether this is the wildcard address, which another node can't connect to.
     public var isUnspecified: Bool { host == "0.0.0.0" || host == "::" }
 
     private static func isIPv4(_ text: Substring) -> Bool {
@@ -76,7 +77,7 @@ public struct Address: Sendable, Equatable, CustomStringConvertible {
             }
     }
 
-    /// Only what tells it apart from a name: the kernel's own reader decides in the end.
+    /// A rough check that only distinguishes IPv6 from a name. The system validates it later.
     private static func isIPv6(_ text: Substring) -> Bool {
         let address = text.prefix { $0 != "%" }
         return address.filter { $0 == ":" }.count >= 2

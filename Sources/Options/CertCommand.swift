@@ -52,8 +52,8 @@ enum CertCommand {
         return .cert(request)
     }
 
-    /// Letters, digits and what stands in names and in addresses of both kinds. Whether an address is one, the
-    /// certificate's maker finds out.
+    /// Checks only for the characters of host names and IP addresses. Addresses are validated when
+    /// the certificate is created.
     private static func isName(_ word: String) -> Bool {
         let colons = word.utf8.count { $0 == UInt8(ascii: ":") }
         return (1...253).contains(word.utf8.count) && colons != 1

@@ -1,7 +1,7 @@
 /// `needletail check DIR [--repair OUT]`.
 public struct CheckRequest: Sendable, Equatable {
     public var directory: String
-    /// Where what can be read is to go; nil: only a report.
+    /// The directory for the recovered data; nil: only print a report.
     public var repairInto: String?
 }
 

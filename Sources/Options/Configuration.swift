@@ -1,4 +1,4 @@
-/// Everything a node was told at start, typed and within range.
+/// All start-up settings of a node, typed and validated.
 ///
 /// Made once, handed to the node and never read from the environment again. Units come last in a
 /// name. A nil number is one the node works out from the machine it runs on.
@@ -9,7 +9,7 @@ public struct Configuration: Sendable {
     public var shards: Int?
     public var io = IOChoice.auto
     public var connectionsMax: Int?
-    /// nil: others are told the listen address.
+    /// nil: the node advertises its listen address.
     public var advertise: Address?
     /// A further listener on which only RESP is spoken.
     public var respListen: Address?
@@ -17,21 +17,21 @@ public struct Configuration: Sendable {
     public var nodeID: String?
     /// nil: a share of what the machine or the cgroup has.
     public var memoryBytesMax: Int?
-    /// nil: a share of what records leave.
+    /// nil: a share of the memory that is not reserved for records.
     public var clientBytesMax: Int?
     public var eviction = EvictionChoice.none
     public var valueBytesMax = 0
     public var fsync = FsyncPolicy.everysec
     public var snapshotAfterBytes = 0
     public var snapshotEveryMs = 0
-    /// The RDB file in `dir` that a first start takes in.
+    /// The RDB file in `dir` that is imported at the first start.
     public var dumpName = ""
     public var dumpReader = DumpReaderChoice.redis
     /// As Redis' `notify-keyspace-events`; nil: what CONFIG SET chose last.
     public var keyEvents: String?
     /// `*`, or one origin as browsers send it.
     public var corsOrigin = ""
-    /// Addresses and blocks of them, each well-formed; empty: nobody's word is taken.
+    /// Validated addresses and CIDR blocks. Empty: no proxy is trusted.
     public var trustedProxies: [String] = []
     /// nil: requests are not counted.
     public var rate: Rate?
@@ -47,14 +47,14 @@ public struct Configuration: Sendable {
     // The cluster.
     /// A member to join.
     public var join: Address?
-    /// The path of `nats-server`; nil: it is looked for.
+    /// The path of `nats-server`; nil: the node searches for it.
     public var engine: String?
     public var enginePort: Int?
     public var silenceMaxMs = 0
     /// nil: the node runs alone.
     public var clusterSecret: Secret?
 
-    // TLS; nil: none is spoken.
+    // TLS; nil: TLS is off.
     public var tlsCertificate: String?
     public var tlsKey: String?
     public var tlsPKCS12: String?
@@ -91,7 +91,7 @@ public struct Configuration: Sendable {
     // Secrets.
     /// nil: a random signing key is made once and kept in `dir`.
     public var jwtSecret: Secret?
-    /// Accepted beside the new one.
+    /// The previous secret, which is accepted as well as `jwtSecret`.
     public var formerJWTSecret: Secret?
     public var jwtExpirationMs = 0
     /// nil: there is no admin over the network.
@@ -116,7 +116,7 @@ public struct Configuration: Sendable {
         }
     }
 
-    /// What is wrong between two options that are each good alone.
+    /// Describes a conflict between options that are each valid alone.
     func contradiction() -> String? {
         if bodyBudgetBytes < valueBytesMax {
             return "--body-budget: \(ValueText.size(bodyBudgetBytes)) is less than --max-value, "
@@ -188,8 +188,8 @@ public enum DumpReaderChoice: String, Sendable, CaseIterable { case redis, valke
 /// Who may create an account.
 public enum SignupChoice: String, Sendable, CaseIterable { case open, closed }
 
-/// Who may run scripts: the admin or, without an `ADMIN_PASSWORD`, clients on this machine that have not
-/// logged in; or everyone.
+/// Who may run scripts: the admin or, without an `ADMIN_PASSWORD`, clients on this machine that
+/// have not logged in; or everyone.
 public enum ScriptsChoice: String, Sendable, CaseIterable { case admin, everyone }
 
 /// Who may read the records of a table.
@@ -198,14 +198,14 @@ public enum ReadChoice: String, Sendable, CaseIterable {
     case authenticated, owner, granted, admin
 }
 
-/// Who may write them.
+/// Who may write the records of a table.
 public enum WriteChoice: String, Sendable, CaseIterable {
     case owner, authenticated, granted, admin
 }
 
 /// When what was written to the log is synced to the disk.
 public enum FsyncPolicy: String, Sendable, CaseIterable {
-    /// Before it is acknowledged; many writes to one sync.
+    /// Before a write is acknowledged. Many writes share one sync.
     case always
     /// Each second.
     case everysec
@@ -230,7 +230,7 @@ public enum LogLevel: String, Sendable, CaseIterable, Comparable {
 
 public enum LogFormat: String, Sendable, CaseIterable { case text, json }
 
-/// Features of io_uring that came one kernel after another, by the names `--io-mask` takes.
+/// Features of io_uring that depend on the kernel version, named as in `--io-mask`.
 ///
 /// Hiding them on a new kernel is how the behaviour on an old one is tested.
 public enum IOFeatureName: String, Sendable, CaseIterable {

@@ -1,14 +1,14 @@
 /// What a command line asks for.
 ///
-/// A flag beats the environment, which beats the default. Of a flag given twice the last counts,
-/// so that a wrapper script's own flags can be overridden by appending.
+/// A flag overrides the environment, which overrides the default. If a flag is repeated, the last
+/// one wins, so appended flags can override those of a wrapper script.
 public enum Invocation: Sendable {
     case serve(Configuration)
     /// `import FILE`: takes an RDB file into the directory.
     case importDump(String, Configuration)
     /// `export FILE`: writes an RDB file of what is in the directory.
     case exportDump(String, Configuration)
-    /// `check DIR`: says what a directory is worth.
+    /// `check DIR`: reports the integrity of a data directory.
     case check(CheckRequest)
     /// `cert`: makes a certificate for this machine.
     case cert(CertRequest)
@@ -104,7 +104,7 @@ public struct OptionsError: Error, Sendable, Equatable, CustomStringConvertible 
     public var description: String { message }
 }
 
-/// Flags and positions as given, each matched to its row and not yet read.
+/// Flags and positional arguments, each matched to its option but not yet parsed.
 private struct Arguments {
     var given: [(option: Option, value: String)] = []
     private var positions = Option.table.filter { $0.way == .position }[...]
@@ -118,7 +118,7 @@ private struct Arguments {
     private(set) var subcommand: Subcommand?
     private(set) var file: String?
 
-    /// Promised by the contract, so that they are refused by name and not as a strange address.
+    /// Planned subcommands. They are listed so that they are refused by name, not as a bad address.
     private static let later = ["backup", "restore"]
 
     init(_ arguments: [String]) throws(OptionsError) {
@@ -221,10 +221,10 @@ private struct Arguments {
 
 /// Which known word a mistyped one was meant to be.
 enum Spelling {
-    /// Nothing longer is measured: the cost grows with the square of the length.
+    /// Longer words get no suggestion, because the cost is quadratic in the length.
     private static let lengthMax = 40
 
-    /// The nearest by edits, where at most a third of its letters differ.
+    /// The known word with the smallest edit distance, if at most a third of its letters differ.
     static func nearest(to word: String, in known: [String]) -> String? {
         guard word.utf8.count <= lengthMax else { return nil }
         var best: (word: String, edits: Int)?

@@ -1,13 +1,12 @@
-/// Addresses as people write them in a list of those they trust: one address, or a block such as
-/// `10.0.0.0/8`.
+/// An entry in a list of trusted addresses: one address, or a block such as `10.0.0.0/8`.
 ///
 /// This type only validates the text; it compares no addresses. It refuses bits beyond a block's
 /// length, because the setting decides whom to trust.
 enum Network {
-    /// As many as anybody lists by hand; each is looked at for each hop of a request.
+    /// Enough for a hand-written list. Each entry is checked for each hop of a request.
     static let listCountMax = 64
 
-    /// The texts between commas, blanks around them taken off; nil where one is no network.
+    /// Splits at commas and trims blanks. Returns nil if an entry is not a valid network.
     static func list(_ text: String) -> [String]? {
         let pieces = text.split(separator: ",", omittingEmptySubsequences: false)
         guard pieces.count <= listCountMax else { return nil }
@@ -37,7 +36,7 @@ enum Network {
         }
     }
 
-    /// `::ffff:10.0.0.0`: a block of these has a length that readers count differently.
+    /// Detects IPv4-mapped addresses (`::ffff:10.0.0.0`), whose prefix length is ambiguous.
     private static func isMapped(_ octets: [UInt8]) -> Bool {
         octets.count == 16 && octets[..<10].allSatisfy { $0 == 0 } && octets[10] == 0xFF
             && octets[11] == 0xFF
@@ -59,7 +58,7 @@ enum Network {
     }
 
     /// Eight groups, or fewer around one `::` (RFC 4291 2.2). The form that ends in an IPv4 address
-    /// is not read: nobody's proxies have it.
+    /// is not supported, because proxies do not use it.
     private static func octetsV6(_ text: String) -> [UInt8]? {
         var sides: [[UInt8]] = [[]]
         var rest = text[...]

@@ -1,9 +1,8 @@
-/// One thing a person can set, and all that is said about it anywhere.
+/// One setting, with its syntax, default and documentation.
 ///
-/// Flags, environment, `--help` and docs/options.md are made from these rows and from nothing
-/// else, so they cannot disagree. A row that the contract promises and that this version does not
-/// carry out is in the table too: setting it is refused, because a setting that is silently
-/// ignored is worse than one that is missing.
+/// Flags, environment variables, `--help` and docs/options.md all come from these rows, so they
+/// cannot disagree. The table also lists promised options that this version does not implement.
+/// Setting one is an error, because a silently ignored setting is worse than a missing one.
 public struct Option: Sendable {
     /// How the option is given. Secrets have no flag: argument lists are public on a machine.
     public enum Way: Sendable, Equatable { case flag, position, environment }
@@ -36,7 +35,7 @@ public struct Option: Sendable {
     public let meaning: Meaning
     public let `default`: Default
     public let doc: String
-    /// Names it has in the environment, the strongest first.
+    /// The option's environment variables, in order of precedence.
     public let environment: [String]
 
     public var isCarriedOut: Bool { section != .later }
@@ -44,7 +43,7 @@ public struct Option: Sendable {
     /// What a person typed or would type: `--shards`, `LISTEN`, `JWT_SECRET`.
     public var spelling: String { way == .flag ? "--\(name)" : name }
 
-    /// `alias` is a second name in the environment, for options that older products knew under it.
+    /// `alias` is a second environment variable: the name that older products used.
     init(
         _ name: String, _ section: Section, _ meaning: Meaning, default: Default, way: Way = .flag,
         alias: String? = nil, doc: String
@@ -67,13 +66,13 @@ public struct Option: Sendable {
     }
 }
 
-/// What a value of an option looks like, which values are allowed, and where a good one goes.
+/// The syntax and allowed values of an option, and where a valid value is stored.
 public struct Meaning: Sendable {
     /// The placeholder in usage lines: `N`, `BYTES`. Empty where the flag takes no value.
     public let form: String
     /// Completes the sentence "x is not …", and is the range shown in docs/options.md.
     public let expects: String
-    /// A secret's text is never repeated, not even in a complaint about it.
+    /// A secret's text is never printed, not even in an error message.
     public let isSecret: Bool
     /// Puts a good value into the configuration; false for a bad one.
     let read: @Sendable (_ text: String, _ into: inout Configuration) -> Bool
@@ -223,7 +222,7 @@ public struct Meaning: Sendable {
         }
     }
 
-    /// For a row this version refuses: only its usage is known.
+    /// For an option that this version refuses. Only its usage text is defined.
     static func later(_ form: String, isSecret: Bool = false) -> Meaning {
         Meaning(form: form, expects: "", isSecret: isSecret) { _, _ in false }
     }

@@ -1,6 +1,6 @@
 extension Option {
-    /// The one table. To add an option, add a row and the field it fills; to carry out one that is
-    /// listed as later, give its row a section and a meaning.
+    /// All options. To add one, add a row and the field it fills. To implement an option listed in
+    /// `later`, give its row a section and a meaning.
     public static let table: [Option] =
         node + cluster + access + tls + http + log + secrets + experts + later
 
@@ -230,7 +230,7 @@ extension Option {
             doc: "The aud that such tokens must have; needed with a URL."),
     ]
 
-    /// Plain http would let anybody on the way choose whom the node believes.
+    /// With plain http, an attacker on the network could replace the keys that the node trusts.
     private static func isKeySource(_ text: String) -> Bool {
         !text.isEmpty && (!text.contains("://") || text.hasPrefix("https://"))
             && text.utf8.count <= 2048

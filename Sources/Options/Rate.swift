@@ -4,7 +4,7 @@ public struct Rate: Sendable, Equatable {
     public let periodS: Int
     public let burst: Int
 
-    /// More than this is no limit.
+    /// A higher count would be no real limit.
     public static let countMax = 1_000_000
     public static let periodSMax = 86_400
 
@@ -12,8 +12,8 @@ public struct Rate: Sendable, Equatable {
         (["s", "sec"], 1), (["m", "min"], 60), (["h", "hour"], 3600), (["d", "day"], 86_400),
     ]
 
-    /// nil where the text is no rate, or one out of range. PERIOD is a unit, with a number before it
-    /// if it isn't one: `5/10s,2`. Without `,BURST` the burst is N.
+    /// nil if the text is malformed or out of range. PERIOD is a unit with an optional number
+    /// before it: `5/10s,2`. Without `,BURST` the burst is N.
     init?(_ text: String) {
         let halves = text.split(separator: "/", omittingEmptySubsequences: false)
         guard halves.count == 2, let count = ValueText.whole(halves[0]) else { return nil }

@@ -1,8 +1,8 @@
-/// `needletail token --sub device-7 --read devices/device-7 --for 1h`: a token as an application's backend
-/// makes one.
+/// `needletail token --sub device-7 --read devices/device-7 --for 1h` creates an application token,
+/// as a backend would.
 public struct TokenRequest: Sendable, Equatable {
     public var subject = ""
-    /// nil, both: the token has no lists of topics.
+    /// If `read` and `write` are both nil, the token has no topic lists.
     public var read: [String]?
     public var write: [String]?
     public var lifetimeMs = 3_600_000
@@ -32,7 +32,7 @@ enum TokenCommand {
 
         """
 
-    /// A token in a device's firmware may have to last.
+    /// Up to ten years, because a token in a device's firmware may need a long life.
     private static let lifetimeMs = 1000...(10 * 366 * 86_400_000)
 
     static func read(

@@ -4,8 +4,8 @@
 /// value, never a guess: a timeout read as zero or a size read a thousand times too small would
 /// be found in production.
 enum ValueText {
-    /// Binary units only, however they are spelled: 1GB is 1GiB, as it is for Redis. Who meant 1000 gets
-    /// a little more.
+    /// All units are binary, however they are spelled: 1GB is 1GiB, as in Redis. A user who meant
+    /// powers of 1000 gets a little more.
     private static let sizeUnits: [(names: [String], shift: Int)] = [
         (["tib", "tb", "t"], 40), (["gib", "gb", "g"], 30), (["mib", "mb", "m"], 20),
         (["kib", "kb", "k"], 10),
@@ -16,7 +16,7 @@ enum ValueText {
         ("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000), ("", 1000),
     ]
 
-    /// More decimals than this say less than a millisecond of any unit above.
+    /// Further decimals would add less than a millisecond in every unit above.
     private static let fractionDigitsMax = 9
 
     static func whole(_ text: some StringProtocol) -> Int? {
@@ -74,7 +74,7 @@ enum ValueText {
         return words.dropLast().joined(separator: ", ") + " or " + last
     }
 
-    /// Quoted for a message: one line, printable, and not longer than a glance.
+    /// Quotes text for a message: one short line of printable characters.
     static func quoted(_ text: String) -> String {
         let shownMax = 80
         var shown = ""

@@ -1,4 +1,4 @@
-/// A path as its readers see it: what can be done there.
+/// The documentation of one API path and its operations.
 public struct PathDescription: Sendable {
     public var path: String
     public var group: Group
@@ -68,16 +68,16 @@ public struct Reply: Sendable {
     public var headers: [(name: String, text: String)] = []
 }
 
-/// A call that was run, in the words of each client.
+/// An example call that was run, for display in each client's syntax.
 public struct Sample: Sendable {
     public var path: String
-    /// What the call is about: a record's value, the changes to one, or a whole body.
+    /// The call's payload: a record's value, a patch, or a whole body.
     public var body: String?
     /// More header fields, as `Name: value`.
     public var header: String?
-    /// The answer of a node, or the first of what it streams.
+    /// The node's reply, or the start of its stream.
     public var answer: String
-    /// Where a call does not follow from its parts.
+    /// Hand-written code, for a call that can't be generated from the fields above.
     public var curl: String?
     public var javascript: String?
     public var python: String?

@@ -80,7 +80,7 @@ public enum HTTPPage {
         return answer.isEmpty ? text : text + "\n```json\n\(answer)\n```\n"
     }
 
-    /// As GitHub names a heading.
+    /// The anchor that GitHub generates for a heading.
     private static func anchor(_ title: String) -> String {
         title.lowercased().replacing(" ", with: "-").filter { $0.isLetter || $0 == "-" }
     }

@@ -137,7 +137,7 @@ public enum OpenAPI {
         return .object(members)
     }
 
-    /// Titles are read without their marks.
+    /// Removes the backticks from a title.
     private static func plain(_ text: String) -> String { text.filter { $0 != "`" } }
 }
 
@@ -145,7 +145,7 @@ public enum OpenAPI {
 indirect enum JSONTree: ExpressibleByStringLiteral {
     case text(String)
     case yes
-    /// JSON already.
+    /// Text that is already encoded as JSON.
     case raw(String)
     case list([JSONTree])
     case object([(String, JSONTree)])

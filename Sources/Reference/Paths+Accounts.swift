@@ -129,7 +129,7 @@ extension Paths {
                     answer: #"{"error":"There is no such connection"}"#))
         ])
 
-    // Last: they end the login that the samples use.
+    // These paths come last, because they end the login that the samples use.
     static let password = PathDescription(
         path: "/password", group: .accounts,
         operations: [

@@ -1,7 +1,7 @@
 /// Every path of the API, in the order of the reference.
 ///
-/// A test compares this with the table that requests are routed by, and fails where a path, a method or a
-/// parameter is missing on either side.
+/// A test compares this with the table that requests are routed by, and fails where a path, a
+/// method or a parameter is missing on either side.
 public enum Paths {
     public static let all: [PathDescription] = [
         record, defaultRecord, store, keys, home, keyStream, tableStream, stream, listeners, socket,

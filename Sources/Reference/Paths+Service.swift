@@ -20,7 +20,7 @@ extension Reply {
         403, "An API key or an application's token may not do this.")
 }
 
-/// Accounts with an e-mail address, API keys, and a space of one's own.
+/// Paths for e-mail accounts, API keys and private spaces.
 extension Paths {
     private static let userSchema =
         #"{"type":"object","required":["id","email","username","is_active","created_at"]}"#

@@ -1,12 +1,12 @@
-/// A sample in the words of each client. `needletail` is the module of the JavaScript and of the Python
-/// client, which have the same words.
+/// Renders a sample for each client. The JavaScript and Python clients have the same module name,
+/// `needletail`, and the same method names.
 extension Operation {
     public static let node = "http://127.0.0.1:6660"
 
     var url: String { Self.node + sample.path }
     private var isStream: Bool { replies.contains { $0.type == "text/event-stream" } }
 
-    /// The names that the page's first lines give to the tokens of a user and of the admin.
+    /// The variable that holds the user's or the admin's token, as the top of the page defines it.
     private var token: (shell: String, script: String)? {
         switch access {
         case .anyone, .readers: nil
@@ -47,7 +47,7 @@ extension Operation {
         return "needletail.\(call("\"", token?.script))"
     }
 
-    /// `put` takes a record's value; a table's rules are a body as it is.
+    /// A record's value is wrapped in `{"value":…}`. A table's rules are sent unwrapped.
     private var wrapsValue: Bool { name != "putTable" }
 
     /// Turns JSON into Python. Only `true`, `false` and `null` differ.

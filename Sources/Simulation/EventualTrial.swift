@@ -1,12 +1,12 @@
 public import Cluster
 import Keyspace
 
-/// Eventual tables on a few nodes, driven through a storm by a seed: messages that are lost, late and
-/// doubled, appends whose fate is unknown, reads that are behind, nodes that lose power, are cut off,
-/// get a new disk or another time.
+/// Simulates eventual tables on a few nodes, with faults chosen by a seed. Messages are lost,
+/// delayed and duplicated, appends have unknown outcomes, and reads are stale. Nodes lose power,
+/// are partitioned, get a new disk or have their clock changed.
 ///
-/// Afterwards everything is mended, and all nodes must come to the same records, each as new as the
-/// newest write that had to survive.
+/// Then the faults stop, and all nodes must converge. Each record must be as new as the newest
+/// write that had to survive.
 public struct EventualTrial {
     public struct Counts: Sendable {
         public var writes = 0
@@ -38,10 +38,10 @@ public struct EventualTrial {
         var isUp = true
         var isCut = false
         var clockMs: Int64 = 0
-        /// Tells answers to this run from those to one before.
+        /// Distinguishes replies to this run from replies to earlier runs.
         var runs = 0
         var sync: (Replica.SyncPoint, count: Int)?
-        /// Tells the records of a copy from those of one before.
+        /// Distinguishes the current copy's records from those of earlier copies.
         var copies = 0
 
         mutating func run<Result>(
@@ -49,7 +49,7 @@ public struct EventualTrial {
         ) -> Result { body(&replica, &records) }
     }
 
-    /// Something on its way.
+    /// A message or an operation in flight.
     private enum Flight {
         case live(Int, Batch)
         case append(Int, run: Int, Batch, expecting: UInt64)
@@ -84,7 +84,7 @@ public struct EventualTrial {
     private var counts = Counts()
     private var tell: ((String) -> Void)?
 
-    /// `tell` gets a line for each thing that happens: the story of a seed that is replayed.
+    /// `tell` receives one line per event, to trace a replayed seed.
     public static func run(
         seed: UInt64, flaw: Flaw? = nil, tell: ((String) -> Void)? = nil
     ) throws(Finding) -> Counts {
@@ -124,7 +124,7 @@ public struct EventualTrial {
         return replica
     }
 
-    // MARK: The storm
+    // MARK: Fault injection
 
     private mutating func step() {
         now += Int64(random.once(in: 4) ? random.below(400) : random.below(20))
@@ -155,8 +155,8 @@ public struct EventualTrial {
         }
     }
 
-    /// Everything works for a while, so that tombstones are forgotten. What was on its way before
-    /// arrives afterwards.
+    /// Runs without faults for a while, so that tombstones are dropped. Messages already in flight
+    /// arrive afterwards.
     private mutating func calm() {
         let delayed = flights
         flights = []
@@ -245,7 +245,7 @@ public struct EventualTrial {
         let others = nodes.indices.filter { $0 != index }
         guard counts.wipes < 3, others.allSatisfy({ nodes[$0].isUp && !nodes[$0].replica.isNew }),
             !nodes[index].replica.isNew,
-            // The member that was removed last is read to its end, and the others have that too.
+            // Every node must have finished reading the chain of the last removed member.
             nodes.allSatisfy({ $0.records.followed.isSubset(of: nodes.map(\.origin)) })
         else { return }
         counts.wipes += 1
@@ -255,7 +255,7 @@ public struct EventualTrial {
         let unstored = Set(nodes[index].replica.outbox.map(\.stamp.rawValue))
         nodes[index].records = SimulatedRecords()
         nodes[index].records.mergesByArrival = flaw == .mergedByArrival
-        // What the outbox has let go of stands in `E`, unless it was there for too long.
+        // Writes that have left the outbox are in `E`, unless they were trimmed since.
         let mustSurvive = writes.filter {
             $0.entry.stamp.origin == old && !trimmed.contains(old) && !$0.mayBeLost
                 && !unstored.contains($0.entry.stamp.rawValue)
@@ -337,7 +337,7 @@ public struct EventualTrial {
         // Mostly in order, so that something gets done; sometimes anything.
         let place = random.below(random.once(in: 3) ? flights.count : min(3, flights.count))
         let flight = flights[place]
-        // A message may come twice, and the first time long before the second.
+        // A message may be delivered twice, with a long delay in between.
         var comesAgain = !isMended && random.once(in: 12)
         // A relay is the node's own walk over its records, and no message.
         if case .relay = flight { comesAgain = false }
@@ -366,7 +366,7 @@ public struct EventualTrial {
                 return
             }
             var messages = subject.messages.filter { $0.sequence > sequence }
-            // A server that is behind answers too.
+            // A lagging server may answer the read.
             if !isMended, random.once(in: 4) { messages.removeLast(random.below(messages.count)) }
             flights.append(
                 .wasRead(
@@ -430,7 +430,7 @@ public struct EventualTrial {
         flights.append(.appended(index, run: run, isLost ? .unknown : result))
     }
 
-    // MARK: Afterwards
+    // MARK: Final checks
 
     private mutating func mend() throws(Finding) {
         isMended = true
@@ -447,7 +447,8 @@ public struct EventualTrial {
     }
 
     private func compare() throws(Finding) {
-        // A tombstone that everybody has may be gone here and still be there.
+        // Compare only live records: one node may have dropped a tombstone that another still
+        // keeps.
         let first = nodes[0].records.living
         for node in nodes {
             tell?(

@@ -2,17 +2,17 @@ import Glibc
 import Journal
 import Keyspace
 
-/// What a trial knows of its records: the truth that a recovery is held against.
+/// The reference model of a trial's records. Each recovery is compared with it.
 struct JournalModel {
     struct Item: Equatable {
         var stamp: UInt64
         var version: UInt64
-        /// What the value is made from; its length follows from it.
+        /// The seed that determines the value and its length.
         var value: UInt64
         var isTombstone = false
         var expiresAt: Int64 = 0
         var owner: UInt64 = 0
-        /// What its elements are made from, where it is a list; of some keys, bytes made of parts.
+        /// The seeds of a list's elements or, for some keys, of the parts of a byte value.
         var list: [UInt64]?
     }
 
@@ -34,7 +34,7 @@ struct JournalModel {
         var lasts: [Int: CommitPosition] = [:]
         var end: (shard: Int, position: CommitPosition)?
 
-        /// Whether it counts in logs that reach this far.
+        /// Whether the transaction is committed if the logs reach these positions.
         func isWhole(_ last: [CommitPosition]) -> Bool {
             guard let end, last[end.shard] >= end.position else { return false }
             return lasts.allSatisfy { last[$0.key] >= $0.value }
@@ -49,7 +49,7 @@ struct JournalModel {
         var inserted: [UInt64]
     }
 
-    /// What one run did, by shard; a change's place is its position less one.
+    /// One run's changes, by shard. A change's index is its position minus one.
     struct Run {
         var number: UInt64
         var base: [Int: Item]
@@ -70,7 +70,7 @@ struct JournalModel {
         }
     }
 
-    /// What a run left behind, if its logs reach this far.
+    /// The state after a run whose logs reach these positions.
     static func state(after run: Run, reaching last: [CommitPosition]) -> [Int: Item] {
         var state = run.base
         for (shard, changes) in run.changes.enumerated() {
@@ -112,7 +112,7 @@ struct JournalModel {
         }
     }
 
-    /// A value of one letter, with the number it was made from at its beginning.
+    /// A value that starts with its seed and is filled with one letter.
     static func value(_ seed: UInt64) -> [UInt8] {
         var random = Random(seed: seed)
         let count =
@@ -137,14 +137,14 @@ struct JournalModel {
         }
     }
 
-    /// An element begins with what it is made from.
+    /// An element starts with its seed.
     private static func element(_ seed: UInt64) -> [UInt8] {
         var bytes = [UInt8](repeating: 120, count: 8 + Int(seed % (seed % 16 == 0 ? 300 : 40)))
         for place in 0..<8 { bytes[place] = UInt8(truncatingIfNeeded: seed >> UInt64(8 * place)) }
         return bytes
     }
 
-    /// Keys whose values are bytes of which parts are changed.
+    /// Whether the key holds a byte value that gets spliced.
     static func isBytes(_ key: Int) -> Bool { key % 4 == 1 }
 
     /// Keys whose values are sets, hashes or sorted sets.
@@ -154,14 +154,14 @@ struct JournalModel {
         [.set, .hash, .sortedSet][key / 4 % 3]
     }
 
-    /// New members come after the others, as long as there are few. In a sorted set their seeds order them.
+    /// Small collections keep insertion order. A sorted set is ordered by seed.
     static func inOrder(_ key: Int, _ seeds: [UInt64]) -> [UInt64] {
         isSet(key) && kind(ofSet: key) == .sortedSet ? seeds.sorted() : seeds
     }
 
     private static func score(_ seed: UInt64) -> Double { Double(seed >> 11) }
 
-    /// Every other field has an end, long after the trial.
+    /// Every other field expires, long after the trial.
     private static func endMs(_ seed: UInt64) -> Int64 {
         seed % 2 == 0 ? 0 : 1 << 45 + Int64(seed >> 32)
     }
@@ -186,7 +186,7 @@ struct JournalModel {
             unsafe room.withUnsafeMutableBytes { room in
                 var edits = unsafe MemberEdits(in: room)
                 put(seed, kind(ofSet: key), into: &edits)
-                // A member lies in a set as it does in a change, behind its mark.
+                // After its first byte, an edit has the same encoding as a member of a set.
                 unsafe members.put(encoded: UnsafeRawBufferPointer(rebasing: edits.bytes[1...]))
             }
         }
@@ -209,7 +209,7 @@ struct JournalModel {
         return Array(room[..<used])
     }
 
-    /// What the members of a set were made from; nil when one of them is none that was written.
+    /// The seeds of a set's members; nil if any member is not one that the trial wrote.
     private static func seeds(ofSet value: UnsafeRawBufferPointer) -> [UInt64]? {
         let members = unsafe Members(value)
         var seeds: [UInt64] = []
@@ -239,7 +239,7 @@ struct JournalModel {
         }
     }
 
-    /// Elements as they lie in a list.
+    /// Elements in the list encoding.
     private static func elements(_ seeds: some Sequence<UInt64>) -> [UInt8] {
         var bytes: [UInt8] = []
         for seed in seeds {
@@ -264,7 +264,7 @@ struct JournalModel {
         return bytes
     }
 
-    /// What the elements of a list were made from; nil when it is none.
+    /// The seeds of a list's elements; nil if the list is invalid.
     private static func seeds(_ value: UnsafeRawBufferPointer) -> [UInt64]? {
         guard unsafe ListForm.isValid(value) else { return nil }
         let form = unsafe ListForm(value)
@@ -281,7 +281,7 @@ struct JournalModel {
         return seeds
     }
 
-    /// The record of a change, for the time of a call.
+    /// Passes the log record of a change to `body`. The record is valid only during that call.
     static func withRecord<Answer>(
         _ key: Int, _ kind: LogRecord.Kind, _ item: Item, _ splice: Splice? = nil,
         transaction: Int = -1, _ body: (borrowing LogRecord) -> Answer
@@ -385,7 +385,7 @@ struct JournalModel {
             return Principal(rawValue: UInt32(owners.count) + 1)
         }
 
-        /// All that is there now.
+        /// All records now in the keyspace.
         func items() -> [Int: Item] {
             keyspace.finishLoading()
             var items: [Int: Item] = [:]
@@ -399,7 +399,8 @@ struct JournalModel {
                         stamp: record.stamp.rawValue, version: record.version, value: seed,
                         isTombstone: record.isTombstone, expiresAt: record.expiresAt, owner: seed)
                     if record.isTombstone {
-                        // A tombstone keeps the owner of what it buries, the log that of the deletion.
+                        // A tombstone keeps the deleted record's owner, while the log has the
+                        // deletion's owner.
                         item.value = 0
                         item.owner = 0
                     } else if record.kind == .list {

@@ -1,8 +1,8 @@
 import Journal
 import Keyspace
 
-/// One run of a simulated node: its shards' logs, what they were told, and a snapshot now and
-/// then. It does with the journal what a node does, in an order that a seed decides.
+/// One run of a simulated node: its shards' logs, the changes appended to them, and occasional
+/// snapshots. It uses the journal as a node does, in an order chosen by a seed.
 struct JournalRun {
     enum End { case cut, failed, drained }
 
@@ -59,7 +59,7 @@ struct JournalRun {
         Slot.shard(ofGroup: Slot.group(JournalModel.slots[key]), shards: shells.count)
     }
 
-    // MARK: The storm
+    // MARK: Fault injection
 
     mutating func storm(_ trial: inout JournalTrial) throws(JournalTrial.Finding) -> End {
         state = model.base
@@ -93,7 +93,7 @@ struct JournalRun {
         }
     }
 
-    /// A disk that has no more room, or refuses one call.
+    /// Makes the disk run out of space, or fail one call.
     private mutating func trouble(_ trial: inout JournalTrial) {
         let outage = trial.outage
         switch trial.random.below(12) {
@@ -337,13 +337,13 @@ struct JournalRun {
         }
     }
 
-    /// Everything is written and safe, and says so.
+    /// Writes and syncs everything, including the final watermarks.
     private mutating func drain(_ trial: inout JournalTrial) throws {
         disk.capacity = .max
         trial.outage.refusing = nil
         while snapshot != nil { try snapshotStep(&trial) }
         for _ in 0..<3 { try syncAll(&trial) }
-        // As long as a log takes the disk to be full it does not ask for room to say what is safe.
+        // A log that considers the disk full does not request room for a watermark.
         while shells.contains(where: { $0.log.state != .healthy }) { try syncAll(&trial) }
         for shell in shells where shell.log.wantsWatermark { shell.log.appendWatermark() }
         try syncAll(&trial)
@@ -393,7 +393,7 @@ struct JournalRun {
             snapshot = under
         } catch let failure as DiskFailure {
             if trial.outage.isOver { throw failure }
-            // No room for it: the one before still counts.
+            // The disk has no room for the snapshot. The previous one stays valid.
             snapshot?.file.abandon()
             snapshot = nil
             trial.counts.shortages += 1
@@ -402,7 +402,7 @@ struct JournalRun {
 
     private mutating func beginSnapshot(_ trial: inout JournalTrial) throws {
         guard trial.random.once(in: 3) else { return }
-        // Usually on segments of its own, as a node does it.
+        // Usually start the snapshot on fresh segments, as a node does.
         if trial.random.below(4) > 0 {
             var isReady = true
             for shell in shells where !shell.log.rotate() { isReady = false }

@@ -1,13 +1,13 @@
 import Journal
 import Keyspace
 
-/// A node's journal driven through a storm by a seed: writes, transactions, syncs, rotations,
+/// Simulates a node's journal with events chosen by a seed: writes, transactions, syncs, rotations,
 /// snapshots, full and failing disks, kills and power cuts at any call, and recoveries that are
 /// themselves cut short, with another number of shards each time.
 ///
 /// After each recovery every record is compared with what the run before had written up to the
-/// positions that the logs reach, and those positions with what was safe. The first difference ends
-/// the trial.
+/// positions that the logs reach, and those positions are compared with the durable ones. The first
+/// difference ends the trial.
 public struct JournalTrial {
     /// What happened, added up over trials.
     public struct Counts: Sendable {
@@ -65,12 +65,12 @@ public struct JournalTrial {
     let disk: SimulatedDisk
     var counts = Counts()
     let outage = Outage()
-    /// The runs end after this many.
+    /// The maximum number of runs.
     let runsMax: Int
 
-    /// What decides that the power goes: shared with the disk's fault.
+    /// Decides when the power fails. Shared with the disk's `fault` closure.
     final class Outage {
-        /// Calls that still succeed; -1 is no end.
+        /// Calls that still succeed; -1 is unlimited.
         var callsLeft = -1
         var isOver = false
         /// Calls of one kind that fail once with a real errno.
@@ -140,7 +140,7 @@ public struct JournalTrial {
         var floor: [CommitPosition]
         let synced: [CommitPosition]
         let appended: [CommitPosition]
-        /// Where it does reach, once that was decided.
+        /// The positions that the logs really reach, once a recovery has fixed them.
         var decided: [CommitPosition]?
 
         init(
@@ -154,7 +154,7 @@ public struct JournalTrial {
         }
     }
 
-    /// The end of a run: what was open is gone, and perhaps what was not synced.
+    /// Ends a run: open files are closed, and unsynced data may be lost.
     private mutating func end(
         _ run: JournalRun, _ ended: JournalRun.End, _ past: inout Past?, isLast: Bool
     ) throws(Finding) {
@@ -190,8 +190,8 @@ public struct JournalTrial {
 
     // MARK: Recovery
 
-    /// Recovers, as often as it is cut short, and begins the next run; nil when even that was cut
-    /// short after its manifest counted.
+    /// Recovers, retrying after each interruption, and begins the next run. The run is nil if it
+    /// was interrupted after its manifest took effect.
     private mutating func restart(
         shards: Int, past: inout Past?
     ) throws(Finding) -> ([Int: JournalModel.Item], JournalRun?) {
@@ -235,7 +235,7 @@ public struct JournalTrial {
         return state
     }
 
-    /// Everything a recovery hands on, put together.
+    /// Builds the state from all records that a recovery reads.
     static func read(
         _ recovery: Recovery, _ verdicts: [[LogSource.Verdict]], _ disk: SimulatedDisk,
         shards: Int, _ seed: UInt64
@@ -331,7 +331,7 @@ public struct JournalTrial {
                 JournalRun.Shell(LogWriter(try wish.make(disk), sizes: Self.sizes)))
         }
         let manifest = recovery.manifest(verdicts, beginning: epoch)
-        // From here on the new run may count already: what comes next is its recovery.
+        // From here on the new manifest may be in effect, so the next recovery may see the new run.
         let before = past
         var next = JournalRun(
             disk, epoch, manifest, shells, snapshots: recovery.snapshot?.header.number ?? 0)
@@ -346,7 +346,8 @@ public struct JournalTrial {
 
     // MARK: Damage
 
-    /// Bends a copy of what a drained run left, and sees that this is noticed or does no harm.
+    /// Corrupts a copy of a drained run's files, and checks that the damage is detected or
+    /// harmless.
     private mutating func bend(_ run: JournalRun, closed: Bool) throws(Finding) {
         let expected = JournalModel.state(after: run.model, reaching: run.appended)
         for _ in 0..<3 {
@@ -361,8 +362,8 @@ public struct JournalTrial {
                 how = "without \(path)"
             case 1:
                 let from = random.below(bytes.count) / 512 * 512
-                // The last frame of a log says how far it was safe. A sector that takes it along
-                // with the frames before is what a power cut does, unless the run was closed.
+                // A log's last frame holds its watermark. Losing it in one sector with the
+                // preceding frames looks like a power cut, unless the run was closed.
                 let end = (bytes.lastIndex { $0 != 0 } ?? 0) + 1
                 if !closed, from + 512 > end - 24 { continue }
                 var zeroed = bytes
@@ -370,8 +371,7 @@ public struct JournalTrial {
                 copy.place(path, zeroed)
                 how = "with a sector of \(path) zeroed at \(from)"
             case 3:
-                // One that was made longer than it began may have lost what came then, unless the run
-                // was closed.
+                // A segment that grew may lose the added part unnoticed, unless the run was closed.
                 let most = closed ? bytes.count : min(bytes.count, Self.sizes.firstBytes)
                 copy.place(path, Array(bytes[..<random.below(most)]))
                 how = "with \(path) cut short"

@@ -1,15 +1,15 @@
 public import Journal
 
-/// A disk in memory that does to files what the worst permitted one would.
+/// An in-memory disk with the worst behaviour that `Disk` permits.
 ///
-/// What was written and not synced is lost by a power cut, or isn't, a sector of 512 bytes at a
-/// time and in no order; file sizes and directory entries likewise, each by itself. Calls fail or
-/// are cut short on demand. Everything that is left to chance comes from a seed.
+/// A power cut keeps or loses each unsynced 512-byte sector independently. The same holds for file
+/// sizes and directory entries. Calls fail or are cut short on demand. All randomness comes from a
+/// seed.
 ///
 /// One thread uses it at a time: a simulation is a loop.
 public final class SimulatedDisk: Disk, @unchecked Sendable {
     public static let sectorBytes = 512
-    /// What a kernel answers about a file that isn't there.
+    /// ENOENT: the file does not exist.
     public static let noEntry: Int32 = 2
 
     private final class Inode {
@@ -19,7 +19,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
         /// Sectors written since.
         var dirty: Set<Int> = []
         var isDirty: Bool { !dirty.isEmpty || bytes.count != durable.count }
-        /// Space given to it beyond its bytes counts too.
+        /// Preallocated space also counts as used.
         var allocated = 0
     }
 
@@ -29,7 +29,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
         case rename(String, String, Inode)
     }
 
-    /// What fails, and how. Answers errno, or 0 to let the call be.
+    /// Injects failures. Returns an errno, or 0 to let the call succeed.
     public typealias Fault = (DiskFailure.Call, String) -> Int32
 
     private var names: [String: Inode] = [:]
@@ -47,7 +47,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
 
     public init(seed: UInt64) { random = Random(seed: seed) }
 
-    /// A disk with the same files, all of them safe: what a test cuts and bends.
+    /// A disk with the same files, all durable, for a test to truncate and corrupt.
     public func copy(seed: UInt64 = 0) -> SimulatedDisk {
         let other = SimulatedDisk(seed: seed)
         for (path, inode) in names {
@@ -61,7 +61,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
         return other
     }
 
-    // MARK: What tests do to it
+    // MARK: Test controls
 
     /// The power goes and comes back. Open files are gone.
     public func cutPower() {
@@ -124,7 +124,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
 
     public func contents(of path: String) -> [UInt8] { names[path]?.bytes ?? [] }
 
-    /// Puts a file there, whole and safe.
+    /// Creates a complete, durable file.
     public func place(_ path: String, _ bytes: [UInt8]) {
         let inode = Inode()
         inode.bytes = bytes
@@ -138,7 +138,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
         durableNames[path] = nil
     }
 
-    /// Turns one bit of a file around, as a failing disk does.
+    /// Flips one bit of a file, as a failing disk does.
     public func flip(_ path: String, bit: Int) {
         guard let inode = names[path] else { return }
         inode.bytes[bit / 8] ^= 1 << UInt8(bit % 8)
@@ -284,7 +284,8 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
 
     public func sync(_ file: DiskFile) throws(DiskFailure) {
         let inode = try inode(file, .sync)
-        // As the node's own disk sees it, which tells a deleted log from a safe one so.
+        // Syncing a deleted file fails, as on the node's real disk, which detects a deleted log
+        // this way.
         guard names.values.contains(where: { $0 === inode }) else {
             throw DiskFailure(.sync, open[file.number]?.path ?? "", errno: Self.noEntry)
         }
@@ -308,7 +309,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
         pending.append((Self.directory(path), .unlink(path)))
     }
 
-    /// Directories need no making here: a path brings its own.
+    /// Directories are implicit in paths here, so nothing is created.
     public func makeDirectory(_ path: String) throws(DiskFailure) { try ask(.makeDirectory, path) }
 
     public func syncDirectory(_ path: String) throws(DiskFailure) {

@@ -21,7 +21,7 @@ struct SimulatedRecords: Records {
     private(set) var synced = 0
     private(set) var records: [[UInt8]: Entry] = [:]
     var living: [[UInt8]: Entry] { records.filter { !$0.value.isTombstone } }
-    /// Merging by something else than the stamp, to see whether it is noticed.
+    /// Merges by arrival order instead of by stamp, to test that the trial notices.
     var mergesByArrival = false
 
     private func lacks(_ entry: Entry) -> Bool {
@@ -68,7 +68,7 @@ struct SimulatedRecords: Records {
     mutating func sync(_ count: Int) { synced = max(synced, count) }
     var count: Int { items.count }
 
-    /// The origins that this node still reads, as far as that is safe.
+    /// The origins that this node still reads, according to its synced journal.
     var followed: Set<Origin> {
         var origins: Set<Origin> = []
         for item in items[..<synced] {
@@ -78,7 +78,7 @@ struct SimulatedRecords: Records {
         return origins
     }
 
-    /// The power goes: what was not synced is gone, or a part of it.
+    /// Simulates a power cut: some or all unsynced items are lost.
     mutating func crash(keeping extra: Int) {
         items.removeLast(items.count - min(items.count, synced + extra))
         synced = items.count
@@ -93,7 +93,7 @@ struct SimulatedRecords: Records {
         }
     }
 
-    /// Begins an epoch, which is on disk before anyone hears of it.
+    /// Begins an epoch, which is on disk before any other node sees it.
     mutating func recover() -> (epoch: UInt32, Replica.Recovered) {
         var found = Replica.Recovered()
         var epoch: UInt32 = 0
@@ -126,7 +126,7 @@ struct SimulatedRecords: Records {
             }
         }
         if found.isNew {
-            // Records of a copy that did not come to its end may exist on this node alone.
+            // Records of an interrupted copy may exist on this node alone.
             if !found.cursors.isEmpty { found.owesRelay = true }
             found.cursors = [:]
         }

@@ -1,13 +1,13 @@
 public import Cluster
 import Keyspace
 
-/// A group of a strong table on a few nodes that all decide at once, driven through a storm by a seed:
-/// appends without an answer that take effect or don't, late and doubled messages, reads that are
-/// behind, power cuts of one node or all, new disks, trimmed subjects.
+/// Simulates one group of a strong table on a few nodes that propose concurrently. A seed chooses
+/// the faults: unanswered appends that may or may not take effect, late and duplicate messages,
+/// stale reads, power cuts of one node or all, new disks and trimmed subjects.
 ///
-/// Operations append tokens to lists, with and without a condition, or read them, and each answer holds
-/// the list it saw. So a history is linearizable if every answer is a beginning of the final list, and
-/// no operation saw less than one that had ended before it began.
+/// Operations append tokens to lists, with and without a condition, or read them, and each answer
+/// holds the list it saw. So a history is linearizable if every answer is a prefix of the final
+/// list, and no operation saw less than one that had ended before it began.
 public struct StrongTrial {
     public struct Counts: Sendable {
         public var answered = 0
@@ -125,7 +125,7 @@ public struct StrongTrial {
         }
     }
 
-    // MARK: The storm
+    // MARK: Fault injection
 
     private mutating func step() {
         moment += 1
@@ -142,7 +142,8 @@ public struct StrongTrial {
         case 95: for other in nodes.indices where random.below(8) > 0 { crash(other) }
         case 96..<99: trim(sparing: random.once(in: 4) ? index : nil)
         default:
-            // A new disk, while the others have all that is no longer in the subject.
+            // Replace the disk only if the other nodes have every message that was trimmed from the
+            // subject.
             let first = subject.messages.first?.previous ?? 0
             guard random.once(in: 3),
                 nodes.indices.allSatisfy({
@@ -220,7 +221,7 @@ public struct StrongTrial {
         nodes[index].group = Group(Origin(index + 1), epoch: nodes[index].epoch, flaw: flaw)
     }
 
-    /// Cuts off what everybody has; one member may be so far behind that it does not count.
+    /// Trims the messages that all members have. One lagging member may be ignored.
     private mutating func trim(sparing index: Int?) {
         let synced = nodes.indices.filter { $0 != index }.map {
             flaw == .trimmedUnsynced
@@ -282,7 +283,7 @@ public struct StrongTrial {
         case .read(let index, let epoch, let sequence):
             guard isThere(index, epoch), !nodes[index].isCut else { return }
             var messages = subject.messages.filter { $0.sequence > sequence }
-            // A server that is behind answers too.
+            // A lagging server may answer the read.
             if !isMended, random.once(in: 4) { messages.removeLast(random.below(messages.count)) }
             flights.append(
                 .wasRead(index, epoch, messages.map { ($0.sequence, $0.previous, $0.message) }))
@@ -325,7 +326,7 @@ public struct StrongTrial {
         flights.append(.appended(index, epoch, isLost ? .unknown : result))
     }
 
-    // MARK: Afterwards
+    // MARK: Final checks
 
     private mutating func mend() throws(EventualTrial.Finding) {
         isMended = true
@@ -371,7 +372,8 @@ public struct StrongTrial {
                     throw finding("an acknowledged write was lost")
                 }
             }
-            // The longest list that an ended operation has seen, by the moment it ended.
+            // Each operation must see at least the longest list seen by those that ended before it
+            // began.
             for call in answered {
                 let before = answered.lazy.filter { $0.ended < call.begun }
                 let seen = before.map { $0.answer!.list.count }.max() ?? 0

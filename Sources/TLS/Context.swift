@@ -1,8 +1,7 @@
 internal import COpenSSL
 import Invariant
 
-/// What is spoken inside a secure connection, as the two sides agree on it during the handshake (ALPN,
-/// RFC 7301).
+/// The application protocol negotiated during the TLS handshake (ALPN, RFC 7301).
 public enum TLSApplication: String, Sendable, CaseIterable {
     case http2 = "h2"
     case http11 = "http/1.1"
@@ -13,11 +12,11 @@ public enum TLSApplication: String, Sendable, CaseIterable {
 
 /// Everything that a node's secure connections have in common.
 ///
-/// It never changes, so all threads use it without a lock. A renewed certificate or a new ticket key makes
-/// another context; connections that exist go on with theirs.
+/// It never changes, so all threads use it without a lock. A renewed certificate or a new ticket
+/// key makes another context; connections that exist go on with theirs.
 @safe public final class TLSContext: @unchecked Sendable {
     let handle: OpaquePointer
-    /// Where OpenSSL's callbacks find what they need: it lives as long as any connection does.
+    /// The data for OpenSSL's callbacks. It lives as long as any connection uses the context.
     private let shared: UnsafeMutablePointer<TLSShared>
 
     /// TLS 1.2 with forward secrecy and authenticated encryption only. TLS 1.3 has no others.
@@ -25,14 +24,15 @@ public enum TLSApplication: String, Sendable, CaseIterable {
         "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256:"
         + "ECDHE-ECDSA-CHACHA20-POLY1305:ECDHE-RSA-CHACHA20-POLY1305:"
         + "ECDHE-ECDSA-AES256-GCM-SHA384:ECDHE-RSA-AES256-GCM-SHA384"
-    /// The 128 bits of AES are as safe, and a tenth quicker.
+    /// AES-128 comes first: it is as safe as AES-256 and a tenth faster.
     private static let suites =
         "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256:TLS_AES_256_GCM_SHA384"
     private static let groups = "X25519:P-256:P-384"
 
     /// - Parameters:
-    ///   - clientAuthorities: PEM. If given, each client must show a certificate that one of them signed.
-    ///   - applications: what may be spoken inside, the most wanted first.
+    ///   - clientAuthorities: PEM. If given, each client must present a certificate signed by one
+    ///     of these authorities.
+    ///   - applications: the ALPN protocols, in order of preference.
     public init(
         _ identity: TLSIdentity, tickets: TicketKeys, clientAuthorities: [UInt8]? = nil,
         applications: [TLSApplication] = [.http2, .http11, .http10]
@@ -65,7 +65,7 @@ public enum TLSApplication: String, Sendable, CaseIterable {
             throw TLSFailure("the key is refused", hint: TLSFailure.openSSLReason)
         }
         unsafe identity.chain.forEach { further in
-            // Counts a reference of its own.
+            // OpenSSL takes its own reference to the certificate.
             unsafe SSL_CTX_ctrl(handle, SSL_CTRL_CHAIN_CERT, 1, UnsafeMutableRawPointer(further))
         }
         unsafe SSL_CTX_set_tlsext_ticket_key_evp_cb(handle, ticketKey)
@@ -75,10 +75,10 @@ public enum TLSApplication: String, Sendable, CaseIterable {
 
     deinit { unsafe SSL_CTX_free(handle) }
 
-    /// The macros of these are not imported: SSL_OP_BIT(n).
+    /// Swift does not import these SSL_OP_BIT(n) macros.
     private static let options: UInt64 =
-        1 << 7  // IGNORE_UNEXPECTED_EOF: whether a message is whole is known from the message.
-        | 1 << 17  // NO_COMPRESSION: it tells secrets.
+        1 << 7  // IGNORE_UNEXPECTED_EOF: the message's own framing reveals truncation.
+        | 1 << 17  // NO_COMPRESSION: compression leaks secrets.
         | 1 << 21  // PRIORITIZE_CHACHA: for clients without AES in hardware.
         | 1 << 22  // CIPHER_SERVER_PREFERENCE
         | 1 << 30  // NO_RENEGOTIATION: a client could make the node sign again and again.
@@ -97,21 +97,21 @@ public enum TLSApplication: String, Sendable, CaseIterable {
             unsafe X509_free(authority)
         }
         unsafe SSL_CTX_set_verify(handle, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT, nil)
-        // A ticket opens only under the name that it was written under. The client of a ticket is not asked
-        // for its certificate again, so other authorities need another name.
+        // A ticket is valid only in the session id context that issued it. A resuming client is not
+        // asked for its certificate again, so that context must change with the authorities.
         var name = [UInt8](repeating: 0, count: Int(SHA256_DIGEST_LENGTH))
         unsafe SHA256(pem, pem.count, &name)
         unsafe SSL_CTX_set_session_id_context(handle, name, UInt32(name.count))
     }
 }
 
-/// What the callbacks of OpenSSL read. Plain memory: they are C, and run on every thread.
+/// The data for OpenSSL's callbacks. It is plain memory, because they are C and run on any thread.
 struct TLSShared {
     var tickets: TicketKeys
-    /// Names with their lengths before them, as they travel.
+    /// The ALPN names in wire format, each with a length prefix.
     var applications: [UInt8]
 
-    /// Where a context keeps its pointer. OpenSSL frees it with the context.
+    /// The ex_data index of this pointer in a context. OpenSSL frees the data with the context.
     static let place: Int32 = unsafe CRYPTO_get_ex_new_index(
         CRYPTO_EX_INDEX_SSL_CTX, 0, nil, nil, nil,
         { _, pointer, _, _, _, _ in
@@ -138,8 +138,8 @@ struct TLSShared {
     }
 }
 
-/// Names of which the client offers none end the handshake (RFC 7301, 3.2). A client that offers nothing is
-/// never asked.
+/// The ALPN callback. The handshake fails if the client offers none of our protocols (RFC 7301,
+/// 3.2). It is not called for a client without ALPN.
 private func chooseApplication(
     _ session: OpaquePointer?, _ chosen: UnsafeMutablePointer<UnsafePointer<UInt8>?>?,
     _ chosenCount: UnsafeMutablePointer<UInt8>?, _ offered: UnsafePointer<UInt8>?,
@@ -170,8 +170,8 @@ private func chooseApplication(
     return SSL_TLSEXT_ERR_ALERT_FATAL
 }
 
-/// Gives OpenSSL the key to write a ticket with, or the one that a client's ticket names.
-/// 0: no such key, a whole handshake follows; 2: it opens, and the client gets a new ticket.
+/// Gives OpenSSL the key for a new ticket, or the key that a client's ticket names. Returns 0 for
+/// an unknown key, which forces a full handshake. Returns 2 to accept and renew the ticket.
 private func ticketKey(
     _ session: OpaquePointer?, _ name: UnsafeMutablePointer<UInt8>?,
     _ vector: UnsafeMutablePointer<UInt8>?, _ cipher: OpaquePointer?, _ code: OpaquePointer?,

@@ -1,6 +1,6 @@
 internal import COpenSSL
 
-/// Why TLS cannot be offered with what was given: one sentence, and what to do about it.
+/// An error in the TLS configuration: one sentence, and a remedy.
 public struct TLSFailure: Error, Equatable, CustomStringConvertible {
     public let what: String
     public let hint: String
@@ -13,7 +13,8 @@ public struct TLSFailure: Error, Equatable, CustomStringConvertible {
         ERR_clear_error()
     }
 
-    /// The oldest entry of OpenSSL's queue of errors: the cause, of which later entries are consequences.
+    /// The oldest entry of OpenSSL's queue of errors: the cause, of which later entries are
+    /// consequences.
     static var openSSLReason: String {
         let code = ERR_get_error()
         ERR_clear_error()

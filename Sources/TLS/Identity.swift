@@ -1,7 +1,7 @@
 internal import COpenSSL
 internal import Glibc
 
-/// Who the node is: its certificate, those that lead from it to an authority, and the key.
+/// The node's certificate, its chain to an authority, and its private key.
 @safe public final class TLSIdentity: @unchecked Sendable {
     let certificate: OpaquePointer
     let key: OpaquePointer
@@ -20,7 +20,8 @@ internal import Glibc
         unsafe chain.forEach { unsafe X509_free($0) }
     }
 
-    /// From the two files that certbot and most authorities give out: `fullchain.pem` and `privkey.pem`.
+    /// From the two files that certbot and most authorities give out: `fullchain.pem` and
+    /// `privkey.pem`.
     public static func pem(
         certificates: [UInt8], key: [UInt8]
     ) throws(TLSFailure) -> TLSIdentity {
@@ -31,7 +32,7 @@ internal import Glibc
                 hint: "it must hold -----BEGIN CERTIFICATE-----; for PKCS#12 use --tls-p12")
         }
         let secret = unsafe withBIO(of: key) {
-            // A password cannot be asked for: without this, OpenSSL would read one from the terminal.
+            // The callback refuses to give a password. Without it, OpenSSL would prompt for one.
             unsafe PEM_read_bio_PrivateKey($0, nil, { _, _, _, _ in -1 }, nil)
         }
         guard let secret = unsafe secret else {
@@ -45,7 +46,7 @@ internal import Glibc
         return unsafe try TLSIdentity(certificate: first, key: secret, chain: all).checked()
     }
 
-    /// From one PKCS#12 file, which holds all of it under a password.
+    /// Reads the certificate, chain and key from a password-protected PKCS#12 file.
     public static func pkcs12(
         _ bytes: [UInt8], password: String
     ) throws(TLSFailure) -> TLSIdentity {
@@ -92,7 +93,7 @@ internal import Glibc
         return self
     }
 
-    /// When the certificate ends, in seconds since 1970.
+    /// When the certificate expires, in seconds since 1970.
     public var endsS: Int64 {
         var time = unsafe tm()
         guard unsafe ASN1_TIME_to_tm(X509_get0_notAfter(certificate), &time) == 1 else { return 0 }

@@ -2,15 +2,15 @@ internal import COpenSSL
 internal import Glibc
 import Invariant
 
-/// A certificate authority of one's own, and what it signs: for a laptop, a test, a network at home.
+/// A private certificate authority, for a laptop, a test or a home network.
 ///
-/// Browsers and curl accept a certificate once they know the authority. The authority is kept, so that a new
-/// certificate later needs nothing of them.
+/// Browsers and curl accept a certificate once they trust its authority. The authority is kept, so
+/// later certificates need no change on the clients.
 @safe public final class LocalAuthority: @unchecked Sendable {
     private let certificate: OpaquePointer
     private let key: OpaquePointer
 
-    /// The authority itself: ten years. What it signs: a year, the most that every client takes.
+    /// The authority lasts ten years. Its certificates last a year, the most all clients accept.
     private static let authorityDays = 3650
     public static let certificateDays = 365
 
@@ -54,7 +54,7 @@ import Invariant
         return unsafe LocalAuthority(certificate: certificate, key: key)
     }
 
-    /// The same again, from its files.
+    /// Loads an existing authority from its files.
     public convenience init(certificate: [UInt8], key: [UInt8]) throws(TLSFailure) {
         let identity = try TLSIdentity.pem(certificates: certificate, key: key)
         unsafe X509_up_ref(identity.certificate)
@@ -95,7 +95,7 @@ import Invariant
         unsafe LocalAuthority.add(NID_subject_key_identifier, "hash", to: leaf, by: certificate)
         unsafe LocalAuthority.add(NID_authority_key_identifier, "keyid", to: leaf, by: certificate)
         unsafe LocalAuthority.sign(leaf, with: key)
-        // With the authority's own behind it, as the files of other authorities are.
+        // The authority's certificate follows the leaf, as in the files of other authorities.
         return unsafe (LocalAuthority.pem(leaf) + certificatePEM, LocalAuthority.pem(key: own))
     }
 
@@ -165,7 +165,7 @@ import Invariant
     }
 }
 
-/// What OpenSSL writes.
+/// Collects the bytes that `write` sends to a memory BIO.
 private func text(_ write: (OpaquePointer?) -> Int32) -> [UInt8] {
     let bio = unsafe BIO_new(BIO_s_mem())
     defer { unsafe BIO_free(bio) }
@@ -176,7 +176,7 @@ private func text(_ write: (OpaquePointer?) -> Int32) -> [UInt8] {
 }
 
 extension TLSIdentity {
-    /// All of it in one PKCS#12 file under a password.
+    /// Exports the certificate, chain and key as a password-protected PKCS#12 file.
     public func pkcs12(password: String, name: String) -> [UInt8] {
         let further = unsafe OPENSSL_sk_new_null()
         defer { unsafe OPENSSL_sk_free(further) }

@@ -4,10 +4,10 @@ import Invariant
 
 /// One secure connection without its socket: encrypted bytes in, plain bytes out, and back.
 ///
-/// The owner gives what has arrived to `receive` and takes plain bytes by `read` until there are none. What is
-/// to leave, be it a reply, a part of the handshake or an alert, gathers in the session; `takeOutput` hands it
-/// out when the socket is free, and it stays where it is until `outputSent`. So one send at a time is in
-/// flight, and an idle session holds no buffer.
+/// The owner passes received bytes to `receive`, then calls `read` until no plain bytes are left.
+/// The session buffers all output: replies, handshake messages and alerts. When the socket is free,
+/// the owner calls `takeOutput`, and those bytes stay valid until `outputSent`. So one send is in
+/// flight at a time, and an idle session holds no buffer.
 ///
 /// A handle: copies mean the same session. `free` ends it. One thread at a time may use it.
 @safe public struct TLSSession {
@@ -17,7 +17,7 @@ import Invariant
         /// Nothing can be written yet.
         case handshake
         case open
-        /// The peer has said goodbye: nothing more comes.
+        /// The peer has closed its side and sends nothing more.
         case ended
         /// A violation, or a client that we refuse. An alert for it may be in the output.
         case failed
@@ -27,7 +27,7 @@ import Invariant
         var handle: OpaquePointer
         var phase = Phase.handshake
         var saidGoodbye = false
-        /// What has arrived and was not taken yet; it belongs to the owner.
+        /// Received bytes that OpenSSL has not read yet. The session's owner owns the memory.
         var input: UnsafePointer<UInt8>?
         var inputCount = 0
         var opening = Opening()
@@ -36,21 +36,22 @@ import Invariant
         var reason: UInt = 0
     }
 
-    /// The headers of a client's greetings, and of the records that carry them. There is a second greeting if
-    /// the first brought no key that we can use (RFC 8446 4.1.4).
+    /// Checks the headers of each ClientHello and of the records that carry it. A second
+    /// ClientHello follows if the first has no usable key share (RFC 8446 4.1.4).
     ///
-    /// OpenSSL makes room for a whole ClientHello as soon as its length has arrived, and takes up to 128 KiB for
-    /// one. So a few bytes could hold much memory for as long as a handshake may take.
+    /// OpenSSL makes room for a whole ClientHello as soon as its length has arrived, and takes up
+    /// to 128 KiB for one. So a few bytes could hold much memory for as long as a handshake may
+    /// take.
     private struct Opening {
         private static let recordHeaderBytes = 5
         private static let helloHeaderBytes = 4
-        /// Real ones have a few hundred bytes, or two thousand with keys that resist quantum computers.
+        /// A real ClientHello has a few hundred bytes, or two thousand with post-quantum keys.
         private static let helloBytesMax = 16_384
         private static let handshake: UInt8 = 22
         private static let changeOfCipher: UInt8 = 20
         private static let clientHello: UInt8 = 1
 
-        /// No further greeting can come.
+        /// No further ClientHello can arrive.
         private var isOver = false
         /// How many bytes of the two headers have been seen.
         private var seen = 0
@@ -59,12 +60,13 @@ import Invariant
         private var helloBytes = 0
         /// Bytes of the ClientHello that are still to come in later records.
         private var helloLeft = 0
-        /// The rest of the record.
+        /// The bytes left to skip in the current record.
         private var skipped = 0
         private var changedCipher = false
 
-        /// False: no honest client begins like this. `encryptsAtOnce`: what follows a change of cipher is
-        /// encrypted, as in TLS 1.2. In 1.3 that record means nothing and may stand between the greetings.
+        /// Returns false if no legitimate client starts this way. `encryptsAtOnce`: records after
+        /// ChangeCipherSpec are encrypted, as in TLS 1.2. In 1.3 that record has no effect and may
+        /// come between the two ClientHellos.
         mutating func take(_ bytes: UnsafeRawBufferPointer, encryptsAtOnce: Bool) -> Bool {
             var at = 0
             while at < bytes.count, !isOver {
@@ -92,7 +94,7 @@ import Invariant
                 case Self.recordHeaderBytes + Self.helloHeaderBytes:
                     helloBytes = helloBytes << 8 | Int(byte)
                     helloLeft = helloBytes - (recordBytes - Self.helloHeaderBytes)
-                    // Nothing else is in the record of a greeting.
+                    // A ClientHello's record must contain nothing else.
                     if helloBytes > Self.helloBytesMax || helloLeft < 0 { return false }
                     skip(recordBytes - Self.helloHeaderBytes)
                 default: break
@@ -145,11 +147,11 @@ import Invariant
     /// The limit for unsent answers to a peer's key updates. A peer that does not read them is
     /// disconnected at this limit.
     private static let unsentBytesMax = 1 << 20
-    /// What a record adds to its bytes, and the most bytes of one.
+    /// The overhead of a TLS record, and its maximum payload.
     private static let recordOverhead = 64
     private static let recordBytesMax = 16_384
 
-    /// nil: there is no memory for it.
+    /// Returns nil if allocation fails.
     public init?(_ context: TLSContext) {
         guard let handle = unsafe SSL_new(context.handle) else { return nil }
         guard let bio = unsafe BIO_new(Self.method) else {
@@ -183,13 +185,13 @@ import Invariant
         return TLSApplication.allCases.first { unsafe $0.rawValue.utf8.elementsEqual(bytes) }
     }
 
-    /// Whether the client was spared most of the handshake.
+    /// Whether the client resumed an earlier session.
     public var isResumed: Bool { unsafe SSL_session_reused(state.pointee.handle) == 1 }
 
     /// `TLSv1.3`, say.
     public var version: String { unsafe String(cString: SSL_get_version(state.pointee.handle)) }
 
-    /// In OpenSSL's words; for the log.
+    /// OpenSSL's reason for the failure, for the log.
     public var failure: String {
         guard let text = unsafe ERR_reason_error_string(state.pointee.reason) else {
             return "cut off"
@@ -199,8 +201,8 @@ import Invariant
 
     // MARK: In
 
-    /// Bytes that have arrived. They are used by `read`, so they must stay where they are until it has
-    /// answered 0; then all of them have been taken.
+    /// Passes in received bytes. They must stay valid until `read` returns 0, which means that it
+    /// has consumed them all.
     public func receive(_ cipher: UnsafeRawBufferPointer) {
         unsafe state.pointee.input = unsafe cipher.baseAddress?.assumingMemoryBound(to: UInt8.self)
         unsafe state.pointee.inputCount = cipher.count
@@ -208,8 +210,8 @@ import Invariant
         if unsafe !state.pointee.opening.take(cipher, encryptsAtOnce: isOlder) { fail() }
     }
 
-    /// The next plain bytes, as many as there are and fit. 0: more has to arrive first, or `phase` says why
-    /// nothing will. Takes part in the handshake on the way.
+    /// Decrypts as many bytes as are available and fit, and advances the handshake. Returns 0 if
+    /// more input is needed or the session is over (see `phase`).
     public func read(into room: UnsafeMutableRawBufferPointer) -> Int {
         guard unsafe state.pointee.phase == .handshake || state.pointee.phase == .open else {
             return 0
@@ -249,7 +251,7 @@ import Invariant
 
     // MARK: Out
 
-    /// Encrypts bytes into the output. False: the session cannot carry any (yet).
+    /// Encrypts bytes into the output. Returns false if the session cannot send, or not yet.
     public func write(_ plain: UnsafeRawBufferPointer) -> Bool {
         guard canWrite else { return false }
         guard plain.count > 0 else { return true }
@@ -273,8 +275,8 @@ import Invariant
             && !state.pointee.saidGoodbye
     }
 
-    /// Says goodbye, so that the peer knows that nothing was cut off. It must have left before the socket's
-    /// sending direction ends.
+    /// Queues close_notify, so that the peer knows that nothing was truncated. It must be sent
+    /// before the socket is shut down for writing.
     public func finish() {
         guard canWrite else { return }
         unsafe state.pointee.saidGoodbye = true
@@ -285,8 +287,8 @@ import Invariant
 
     public var hasOutput: Bool { unsafe state.pointee.gathered.count > 0 }
 
-    /// Everything that has gathered. It stays where it is until `outputSent`, and nothing else is handed
-    /// out before. nil: there is nothing, or something is in flight.
+    /// Returns all buffered output, which stays valid until `outputSent`. Returns nil if there is
+    /// no output or a send is in flight.
     public func takeOutput() -> UnsafeRawBufferPointer? {
         guard hasOutput, unsafe state.pointee.inFlight.bytes == nil else { return nil }
         unsafe state.pointee.inFlight = unsafe state.pointee.gathered

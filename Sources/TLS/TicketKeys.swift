@@ -1,11 +1,10 @@
 import Invariant
 
-/// The keys under which clients keep their sessions, so that a client that comes back is spared
-/// most of the handshake.
+/// The keys that encrypt session tickets. A returning client skips most of the handshake.
 ///
-/// The node remembers nothing for it: a ticket holds the session, encrypted. An attacker who learns
-/// a key can read every session that was resumed under it, so keys are replaced often and
-/// forgotten. The key before the present one still opens tickets, and such a client gets a new one.
+/// The node keeps no session state: a ticket holds the encrypted session. An attacker who learns a
+/// key can read every session that was resumed under it, so keys are rotated often and discarded.
+/// Tickets under the previous key are still accepted, and are renewed.
 public struct TicketKeys: Sendable {
     /// A name, an AES-256 key and an HMAC key.
     public static let randomBytesCount = 16 + 32 + 32

@@ -1,5 +1,5 @@
 enum Arguments {
-    /// What follows the program's name.
+    /// The arguments after the program's name.
     static func read(
         _ count: Int32, _ words: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
     ) -> [String] {

@@ -3,7 +3,7 @@ import Glibc
 
 /// Where the process begins, under the name that the package manager links as C's `main`.
 ///
-/// The arguments are the system's own: see Sources/needletail/EntryPoint.swift.
+/// The arguments come directly from `argv`: see Sources/needletail/EntryPoint.swift.
 @c(needletail_bench_main)
 public func begin(
     _ count: Int32, _ words: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?

@@ -1,7 +1,7 @@
 import Glibc
 
 enum Arguments {
-    /// What follows the program's name: any bytes.
+    /// The arguments after the program's name, as raw bytes.
     static func read(
         _ count: Int32, _ words: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
     ) -> [[UInt8]] {

@@ -3,8 +3,8 @@ import Glibc
 
 /// Where the process begins, under the name that the package manager links as C's `main`.
 ///
-/// The system hands over the arguments as they are; Swift would read them from /proc, which is not
-/// everywhere.
+/// The arguments come directly from `argv`. Swift would read them from /proc, which is not always
+/// available.
 @c(needletail_cli_main)
 public func begin(
     _ count: Int32, _ words: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?

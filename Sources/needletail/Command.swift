@@ -2,7 +2,8 @@ import Glibc
 import Node
 import Options
 
-/// The command line becomes a configuration, a text to print, or a refusal; the rest is the node's.
+/// Turns the command line into a configuration, a text to print, or an error. The node does the
+/// rest.
 enum Command {
     /// The process's exit status.
     static func run(_ arguments: [String]) -> Int32 {

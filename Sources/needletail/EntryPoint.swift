@@ -2,20 +2,22 @@ import Glibc
 
 /// Where the process begins, under the name that the package manager links as C's `main`.
 ///
-/// Swift's own ways to begin run on the main actor, which brings all of its concurrency and
-/// libdispatch into an executable that has threads of its own: 0.7 MB, and never used.
+/// Swift's own entry points run on the main actor. That links its concurrency runtime and
+/// libdispatch: 0.7 MB that this executable never uses, because it has its own threads.
 ///
-/// The arguments are the system's own. Swift looks for them beside the environment, and finds none
-/// where a preloaded library (a monitoring agent, say) has moved that with `setenv`.
+/// The arguments come directly from `argv`. Swift looks for them next to the environment, and finds
+/// none if a preloaded library (such as a monitoring agent) has moved the environment with
+/// `setenv`.
 @c(needletail_main)
 public func begin(
     _ count: Int32, _ words: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
 ) -> Int32 {
-    // Not returned: what the process did not get to (a shard that a drain cut short) ends with it.
+    // Exit instead of returning, so that unfinished work (a shard that a drain cut short) ends with
+    // the process.
     exit(Command.run(unsafe arguments(count, words)))
 }
 
-/// What follows the program's name.
+/// The arguments after the program's name.
 private func arguments(
     _ count: Int32, _ words: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
 ) -> [String] {

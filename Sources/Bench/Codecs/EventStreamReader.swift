@@ -1,13 +1,12 @@
 import Glibc
 
-/// A client's reading of one event stream (Server-Sent Events, as the HTML standard defines them),
-/// in any pieces. Written from the standard and not from a server's codec, so that a server that
-/// errs is found out instead of agreed with.
+/// Parses one stream of Server-Sent Events, however its bytes are split. It follows the HTML
+/// standard and shares no code with the server's codec, so that it detects the server's mistakes.
 ///
-/// An event that lies whole in the bytes is read in place; one in parts is gathered in memory that
-/// is given back as soon as it is whole, so an idle stream holds none.
+/// An event that arrives in one piece is parsed in place. A split event is collected in a buffer
+/// that is freed once the event is complete, so an idle stream holds no memory.
 @safe struct EventStreamReader {
-    /// Twice the largest value that is ever written: past it a stream is taken for nonsense.
+    /// Twice the largest value that is ever written. A longer event is a violation.
     static let eventBytesMax = 128 << 20
 
     @safe struct Step {
@@ -27,10 +26,10 @@ import Glibc
         var dataCount = 0
         var name: UnsafePointer<UInt8>? = nil
         var nameCount = 0
-        /// The id to go on from after this event, where it names one.
+        /// The id to resume from after this event, if the event has one.
         var id: UnsafePointer<UInt8>? = nil
         var idCount = 0
-        /// How long to wait before connecting again, where it says so.
+        /// How long to wait before reconnecting, if the event specifies it.
         var retryMs: UInt32? = nil
         var hasComment = false
     }
@@ -38,7 +37,7 @@ import Glibc
     private var kept: UnsafeMutablePointer<UInt8>? = nil
     private var keptCount = 0
     private var keptCapacity = 0
-    /// Where the first line of the kept bytes begins that has no end yet.
+    /// The offset of the first incomplete line in the buffered bytes.
     private var lineStart = 0
     /// The bytes ended with a carriage return: a line feed that follows belongs to it.
     private var endedInReturn = false
@@ -73,7 +72,7 @@ import Glibc
         return unsafe understand(memory, end, consumed: end - before)
     }
 
-    /// Gives back what is held. A stream that begins anew begins after this.
+    /// Frees the buffer. Call this before reading a new stream.
     mutating func reset() {
         unsafe free(kept)
         self = EventStreamReader()
@@ -93,7 +92,7 @@ import Glibc
         return unsafe Step(kind: .needMore, consumed: count)
     }
 
-    /// Where the event ends: after its first empty line. Remembers how far it has looked.
+    /// Returns the end of the event, after its first empty line. Remembers how far it has scanned.
     private mutating func eventEnd(_ bytes: UnsafeMutablePointer<UInt8>, _ count: Int) -> Int? {
         while lineStart < count {
             guard let end = unsafe Self.lineEnd(bytes, from: lineStart, count) else { return nil }
@@ -105,7 +104,7 @@ import Glibc
                 } else if isEmpty {
                     endedInReturn = true
                 } else {
-                    // Whether a line feed follows is not known yet; more has to come in any case.
+                    // A line feed may still follow. More bytes are needed in either case.
                     return nil
                 }
             }
@@ -181,7 +180,7 @@ import Glibc
         return value
     }
 
-    /// Where the value of the field of this name begins in the line, if it is that field.
+    /// The offset of the field's value in the line; nil if the line is not the field `name`.
     private static func valuePlace(
         _ line: UnsafeMutablePointer<UInt8>, _ count: Int, _ name: StaticString
     ) -> Int? {

@@ -1,15 +1,15 @@
 import Glibc
 
-/// What a reader found in the bytes it was shown.
+/// The result of one call to a reply reader.
 struct ReplyStep {
     enum Kind {
-        /// All bytes are used up; the reply goes on.
+        /// All bytes are consumed, and the reply is incomplete.
         case needMore
         /// Body bytes, and more of the same reply to come.
         case piece
-        /// A reply has ended; its last body bytes are with it.
+        /// The reply is complete. This step carries its last body bytes.
         case reply
-        /// Not what a server may say.
+        /// The server violated the protocol.
         case violation
     }
 
@@ -19,10 +19,10 @@ struct ReplyStep {
     var bodyCount = 0
 }
 
-/// The head that was read last, and what it said.
+/// Caches the last reply head and its parsed values.
 ///
 /// A server's replies mostly have the same head, so a head that equals the last one byte for byte
-/// is known without parsing it. One for each thread serves all of its connections.
+/// needs no parsing. All connections of a thread share one cache.
 @safe struct KnownHead: ~Copyable {
     fileprivate let bytes: UnsafeMutablePointer<UInt8>
     fileprivate var count = 0
@@ -34,12 +34,11 @@ struct ReplyStep {
     deinit { unsafe bytes.deallocate() }
 }
 
-/// A client's reading of HTTP/1.1 replies on one connection (RFC 9112), in any pieces.
+/// Parses the HTTP/1.1 replies of one connection (RFC 9112), however the bytes are split.
 ///
-/// It trusts nothing but promises little: heads are bounded, lengths are checked, names of fields
-/// that do not frame the body are not looked at.
+/// It limits the size of heads and checks lengths. It ignores fields that do not frame the body.
 @safe struct HTTPReplyReader {
-    /// Servers refuse heads of this size; a reply with more is taken for nonsense.
+    /// Servers refuse heads of this size. A longer reply head is a violation.
     static let headBytesMax = 16 * 1024
     /// A chunk's size and its extensions, or a trailer line.
     private static let chunkLineBytesMax = 4096
@@ -51,20 +50,22 @@ struct ReplyStep {
     private var phase = Phase.head
     private var kept = 0
     private var remaining = 0
-    /// Of the reply being read, or the one that just ended.
+    /// The status of the current reply, or of the one that just ended.
     private(set) var status: UInt16 = 0
     private(set) var isChunked = false
 
     /// The head is read and the reply has not ended.
     var isInBody: Bool { phase != .head }
 
-    /// Nothing of a next reply has been seen.
+    /// No byte of the next reply has arrived.
     var isAtRest: Bool { phase == .head && kept == 0 }
 
-    /// The peer has ended the connection: does that end the reply, as one without a length does?
+    /// Whether the reply ends when the peer closes the connection, as a reply without a length
+    /// does.
     var endsWithConnection: Bool { phase == .untilEnd }
 
-    /// Reads on. `carry` is this connection's own room for `headBytesMax` bytes of a head in parts.
+    /// Continues parsing. `carry` is this connection's buffer of `headBytesMax` bytes for a split
+    /// head.
     @inline(__always)
     mutating func next(
         _ bytes: UnsafePointer<UInt8>, _ count: Int, carry: UnsafeMutablePointer<UInt8>,
@@ -136,7 +137,7 @@ struct ReplyStep {
 
     // MARK: Heads
 
-    /// Takes what belongs to the head, and returns how many bytes that was: 0 if they can't be one.
+    /// Consumes the bytes of the head and returns their count; 0 if the head is invalid.
     private mutating func takeHead(
         _ bytes: UnsafePointer<UInt8>, _ count: Int, carry: UnsafeMutablePointer<UInt8>,
         known: inout KnownHead
@@ -150,7 +151,7 @@ struct ReplyStep {
             kept = count
             return count
         }
-        // The blank line may straddle the two, so the search is over the joined bytes.
+        // The blank line may straddle two reads, so the search is over the joined bytes.
         let before = kept
         let added = min(count, Self.headBytesMax - before)
         unsafe memcpy(carry + before, bytes, added)
@@ -207,7 +208,7 @@ struct ReplyStep {
         if isBodiless { length = 0 }
         remaining = length ?? 0
         phase = isChunked && !isBodiless ? .chunkLine : length == nil ? .untilEnd : .body
-        // After a switch of protocols the connection is that protocol's.
+        // After a protocol switch, all further bytes belong to the new protocol.
         if status == 101 { phase = .untilEnd }
         if phase == .body, status >= 200 {
             unsafe memcpy(known.bytes, head, count)
@@ -278,7 +279,7 @@ struct ReplyStep {
         byte == 0x20 || byte == 0x09 || byte == 0x0D
     }
 
-    /// More than 15 digits of either radix is no length of anything.
+    /// Refuses more than 15 digits in either radix: no real length has that many.
     private static func number(_ text: UnsafePointer<UInt8>, _ count: Int, radix: Int) -> Int? {
         guard count > 0, count <= 15 else { return nil }
         var value = 0

@@ -1,7 +1,7 @@
 import Glibc
 
-/// A client's reading of RESP2 and RESP3 replies on one connection, in any pieces: where each ends
-/// and whether it is an error. The values themselves are passed over.
+/// Parses the RESP2 and RESP3 replies of one connection, however the bytes are split. Finds where
+/// each reply ends and whether it is an error, and skips the values.
 @safe struct RESPReplyReader {
     /// Lines are lengths, numbers and one-line texts; Redis' longest are below 1 KiB.
     static let lineBytesMax = 4096
@@ -11,16 +11,17 @@ import Glibc
     private var bulkRemaining = 0
     /// Values still to come until the reply is whole.
     private var valuesRemaining = 1
-    /// An attribute comes before the value it belongs to, and is none itself.
+    /// The next value is the first of its reply. An attribute precedes its value and does not count
+    /// as one.
     private var isFirst = true
     /// Whether the reply that just ended was an error.
     private(set) var isError = false
-    /// Whether it was nothing: a key that does not exist.
+    /// Whether that reply was nil, as for a key that does not exist.
     private(set) var isNil = false
 
     var isAtRest: Bool { isFirst && kept == 0 && bulkRemaining == 0 }
 
-    /// Reads on. `carry` is this connection's own room for `lineBytesMax` bytes.
+    /// Continues parsing. `carry` is this connection's buffer of `lineBytesMax` bytes.
     mutating func next(
         _ bytes: UnsafePointer<UInt8>, _ count: Int, carry: UnsafeMutablePointer<UInt8>
     ) -> ReplyStep {
@@ -36,7 +37,7 @@ import Glibc
             }
             let rest = unsafe bytes + used
             let left = count - used
-            // Most lines are shorter than a call of memchr takes.
+            // Most lines are so short that a loop is faster than a call to memchr.
             var end = 0
             while end < left, end < 16, unsafe rest[end] != 0x0A { end += 1 }
             if end == 16, end < left {
@@ -75,7 +76,7 @@ import Glibc
 
     private enum Verdict { case goesOn, ended, wrong }
 
-    /// One whole line with its end.
+    /// Parses one complete line, including its line ending.
     private mutating func understand(_ line: UnsafePointer<UInt8>, _ count: Int) -> Verdict {
         guard count >= 3, unsafe line[count - 2] == 0x0D else { return .wrong }
         let kind = unsafe line[0]
@@ -110,7 +111,7 @@ import Glibc
         return ended() ? .ended : .goesOn
     }
 
-    /// One value has ended: does the reply end with it?
+    /// Counts one finished value. Returns whether the reply is complete.
     private mutating func ended() -> Bool {
         valuesRemaining -= 1
         isFirst = valuesRemaining == 0

@@ -1,13 +1,13 @@
 import Glibc
 
-/// A client's reading of WebSocket frames (RFC 6455), in any pieces: messages, joined where they
-/// come in fragments, and the control frames between them.
+/// Parses a server's WebSocket frames (RFC 6455), however the bytes are split. Returns messages,
+/// with their fragments joined, and the control frames between them.
 ///
-/// A frame that lies whole in the bytes is read in place; one in parts is gathered first, so a
-/// stream that never had one in parts holds no memory. Extensions are never asked for, so reserved
-/// bits are wrong. That text is UTF-8 is not checked.
+/// A frame that arrives in one piece is parsed in place. Only a split frame is buffered, so a
+/// stream that never had one holds no memory. The client requests no extensions, so reserved bits
+/// are a violation. Text is not validated as UTF-8.
 @safe struct WebSocketReader {
-    /// As for event streams: past it a message is taken for nonsense.
+    /// The same limit as for event streams. A longer message is a violation.
     static let messageBytesMax = 128 << 20
     private static let headBytesMax = 10
     static let controlBytesMax = 125
@@ -34,14 +34,14 @@ import Glibc
         var payloadBytes: Int
     }
 
-    /// A frame in parts, and the fragments of a message.
+    /// Buffers for a split frame and for the fragments of a message.
     private var kept = Gathered()
     private var message = Gathered()
     private var isInMessage = false
 
     var isAtRest: Bool { kept.count == 0 && !isInMessage }
 
-    /// Reads up to the end of one frame that means something. The bytes may be rearranged.
+    /// Reads up to the end of the next message or control frame. The bytes may be rearranged.
     mutating func next(_ bytes: UnsafeMutablePointer<UInt8>, _ count: Int) -> Step {
         var used = 0
         while used < count {
@@ -74,14 +74,14 @@ import Glibc
         return unsafe Step(kind: .needMore, consumed: count)
     }
 
-    /// Gives back what is held. A stream that begins anew begins after this.
+    /// Frees the buffers. Call this before reading a new stream.
     mutating func reset() {
         kept.release()
         message.release()
         isInMessage = false
     }
 
-    /// Goes on with the frame in parts: first its head, which tells how much more is to come.
+    /// Continues buffering a split frame. Its head comes first and gives the remaining length.
     private mutating func gather(
         _ bytes: UnsafePointer<UInt8>, _ count: Int, used: inout Int
     ) -> Found {
@@ -133,7 +133,7 @@ import Glibc
                 payloadBytes: payload))
     }
 
-    /// A frame that is part of a message means nothing by itself: then more is needed.
+    /// Handles one frame. A fragment that does not complete its message needs more input.
     private mutating func understand(
         _ head: Head, _ payload: UnsafeMutablePointer<UInt8>, consumed: Int
     ) -> Step {
@@ -160,7 +160,7 @@ import Glibc
     }
 }
 
-/// Bytes that come in parts, in memory that an idle stream does not hold.
+/// A buffer for bytes that arrive in pieces. An idle stream holds no memory for it.
 @safe private struct Gathered {
     private(set) var bytes: UnsafeMutablePointer<UInt8>? = nil
     var count = 0

@@ -2,12 +2,12 @@ import CMachine
 import Glibc
 import Synchronization
 
-/// What was published, event by event: its key and whether the server took it.
+/// Records each published event: its key and whether the server accepted it.
 ///
-/// The threads that publish write it, under a lock that they rarely meet at; listeners keep what
-/// they heard to themselves, and the main thread joins the two after all have ended.
+/// Publishing threads write the log under a lock that is rarely contended. Listeners keep their own
+/// records of received events. The main thread joins both after all threads have ended.
 @safe struct EventLog: @unchecked Sendable {
-    /// A day at 90 events a second. Events past it are published and heard, and not accounted for.
+    /// A day at 90 events a second. Later events are published and received, but not tracked.
     static let eventsMax = 8 << 20
 
     struct Event {
@@ -18,27 +18,27 @@ import Synchronization
     }
 
     private struct Key {
-        /// The number of its last event, and that event's own.
+        /// The key's last event: its sequence number within the key, and its number within the run.
         var last: UInt32
         var lastEvent: UInt32
-        /// The last of them that the server took.
+        /// The sequence number of the last event that the server accepted.
         var lastTaken: UInt32
-        /// Those without an answer. One that is lost stays: it may still take effect.
+        /// Writes without a reply. A lost write stays counted, because it may still take effect.
         var underWay: UInt32
         var settled: UInt32
     }
 
     let run: UInt32
     let events: UnsafeMutablePointer<Event>
-    /// When the next event of the same key was sent: since then a listener that knows only this one
-    /// is behind. Listeners look at it while others are written.
+    /// For each event: when the next event of the same key was sent. From then on, a listener
+    /// without that next event is behind. Listeners read this while publishers write.
     private let nextNs: UnsafeMutablePointer<Atomic<UInt64>>
     private let keys: UnsafeMutablePointer<Key>
     private let published: UnsafeMutablePointer<Int>
-    /// One that ThreadSanitizer knows.
+    /// A pthread mutex, because ThreadSanitizer understands it.
     private let lock: UnsafeMutablePointer<pthread_mutex_t>
 
-    /// The memory lasts as long as the process. The kernel gives it zeroed and when it is touched.
+    /// The memory lasts as long as the process. The kernel provides zeroed pages on first access.
     static func make(run: UInt32, keys: Int) -> EventLog {
         let lock = unsafe zeroed(1, of: pthread_mutex_t.self)
         unsafe pthread_mutex_init(lock, nil)
@@ -95,8 +95,8 @@ import Synchronization
         }
     }
 
-    /// Since when a listener has been behind that knows no later event than this one; nil when
-    /// there is none.
+    /// The time since which a listener is behind if `event` is the newest it has received; nil if
+    /// there is no later event.
     func behindSinceNs(event: UInt32) -> UInt64? {
         guard event < Self.eventsMax else { return nil }
         let sentNs = unsafe nextNs[Int(event)].load(ordering: .relaxed)
@@ -104,8 +104,7 @@ import Synchronization
     }
 
     /// After the run: does a listener whose highest event is `highest` have the key's final value?
-    /// Writes that were under way together have no order, so any of the last of them may have
-    /// stayed.
+    /// Concurrent writes have no order, so any of the last ones may have won.
     func isFinal(_ highest: UInt32, ofKey key: UInt32) -> Bool {
         let key = unsafe keys[Int(key)]
         return highest >= key.lastTaken || highest > key.settled

@@ -2,7 +2,7 @@ import CMachine
 import Glibc
 import Machine
 
-/// One request over a connection of its own, and its reply: for what a run needs besides load.
+/// One request and its reply on a separate connection, for requests that are not part of the load.
 struct Exchange {
     private static let replyBytesMax = 64 * 1024
 
@@ -37,7 +37,7 @@ struct Exchange {
         return Exchange(reply)
     }
 
-    /// Bodies here are one JSON object, so where it lies needs no framing.
+    /// Every body here is one JSON object, so its braces locate it without HTTP framing.
     private init(_ reply: [UInt8]) {
         let line = String(decoding: reply.prefix { $0 != 0x0D }, as: UTF8.self)
         status = line.split(separator: " ").dropFirst().first.flatMap { Int($0) } ?? 0

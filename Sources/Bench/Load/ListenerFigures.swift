@@ -1,11 +1,11 @@
 import Glibc
 import Synchronization
 
-/// What one listening thread counted. It is read by others after the thread has ended; only
-/// `progress` in between.
+/// The counters of one listening thread. Other threads read only `progress` until this thread has
+/// ended.
 @safe struct ListenerFigures: ~Copyable {
-    /// From the moment an event was meant to be written: to our reading it, and to its last byte's
-    /// reaching this machine's TCP. The difference is what the generator itself added.
+    /// Latency from an event's scheduled write until we read it, and until its last byte reached
+    /// this machine's TCP stack. The difference is the delay that the generator added.
     var delivery = Histogram()
     var kernelDelivery = Histogram()
     var readDelay = Histogram()
@@ -17,7 +17,7 @@ import Synchronization
     var outOfOrder: UInt64 = 0
     var stale: UInt64 = 0
     var missed: UInt64 = 0
-    /// Events left out of which the stream said so, and how many it said in all.
+    /// Missing events that the stream reported as skipped, and the total that it reported.
     var conflated: UInt64 = 0
     var skippedSaid: UInt64 = 0
     /// Listeners that did not end at the newest state of their key.
@@ -34,12 +34,12 @@ import Synchronization
     var refused: UInt64 = 0
     var connectFailures: UInt64 = 0
     var disconnects: UInt64 = 0
-    /// Streams opened anew, and those that went on from an id.
+    /// Streams that reconnected, and those that resumed from an id.
     var reconnects: UInt64 = 0
     var resumed: UInt64 = 0
     var violations: UInt64 = 0
     var bytesIn: UInt64 = 0
-    /// The same of listeners that stop reading for a while, whose times say nothing.
+    /// The same counters for listeners that pause reading. Their latencies are meaningless.
     var stopped = Stopped()
     struct Stopped {
         var listeners: UInt64 = 0
@@ -48,11 +48,12 @@ import Synchronization
         var outOfOrder: UInt64 = 0
         var missed: UInt64 = 0
         var conflated: UInt64 = 0
-        /// Of them, those that were told, and those that did not end at the newest state.
+        /// Paused listeners that were notified of a gap, and those that did not end at the newest
+        /// state.
         var told: UInt64 = 0
         var behindAtEnd: UInt64 = 0
     }
-    /// How long it took to connect all and hear the heads of their replies.
+    /// How long it took to connect all listeners and receive their reply heads.
     var connectNs: UInt64 = 0
 
     var startNs: UInt64 = 0
@@ -60,8 +61,8 @@ import Synchronization
     var cpuNs: UInt64 = 0
     var failure: String? = nil
 
-    /// For each event of the run: how many listeners of this thread heard it, and how late the last
-    /// of them was, by our clock and by the kernel's.
+    /// For each event of the run: how many listeners of this thread received it, and how late the
+    /// last of them was, by our clock and by the kernel's.
     let heardBy = unsafe EventLog.zeroed(EventLog.eventsMax, of: UInt32.self)
     let lastNs = unsafe EventLog.zeroed(EventLog.eventsMax, of: UInt32.self)
     let lastKernelNs = unsafe EventLog.zeroed(EventLog.eventsMax, of: UInt32.self)
@@ -119,7 +120,7 @@ import Synchronization
         endNs = max(endNs, other.endNs)
     }
 
-    /// The same of several threads, event by event; only the first `count` have happened.
+    /// Merges another thread's per-event figures for the first `count` events.
     mutating func mergeEvents(_ other: borrowing ListenerFigures, count: Int) {
         for event in 0..<count {
             unsafe heardBy[event] = unsafe heardBy[event] + other.heardBy[event]

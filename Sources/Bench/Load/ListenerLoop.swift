@@ -3,10 +3,11 @@ import Glibc
 import Machine
 import Synchronization
 
-/// One thread that holds event streams and notes what each of them hears, and when.
+/// One thread that holds event streams and records which events each receives, and when.
 ///
-/// It uses epoll and recvmsg(2) itself instead of a driver: only so does the kernel tell when bytes
-/// arrived, which is the server's time; when this thread gets to read them is the generator's.
+/// It calls epoll and recvmsg(2) directly instead of using a driver, to get the kernel's receive
+/// timestamps. The time until arrival counts against the server. The time from arrival to the read
+/// counts against the generator.
 @safe struct ListenerLoop: ~Copyable {
     struct Plan: Sendable {
         var thread = 0
@@ -17,7 +18,7 @@ import Synchronization
         var durationNs: UInt64 = 0
         var drainNs: UInt64 = 0
         var staleNs: UInt64 = 0
-        /// Threads that write, to be waited for; without them the time decides.
+        /// The number of writing threads to wait for. With none, the run ends after its duration.
         var writers = 1
         var isWebSocket = false
         /// Listeners of all threads from this number on stop reading while events are written.
@@ -35,14 +36,14 @@ import Synchronization
         var isStopped: Bool
         var wasTold: Bool
         var isSettled: Bool
-        /// Of the id it had last, in `ids`.
+        /// The length of the listener's last event id, which is stored in `ids`.
         var idCount: UInt16
-        /// What the server asks to wait before connecting again, and when that is over.
+        /// The reconnect delay that the server asked for, and when that delay ends.
         var retryMs: UInt32
         var retryNs: UInt64
     }
 
-    /// When bytes were read, and when the last of them came to TCP.
+    /// When bytes were read, and when the last of them reached the TCP stack.
     private struct Moment {
         var nowNs: UInt64
         var arrivedNs: UInt64
@@ -50,11 +51,11 @@ import Synchronization
 
     private static let eventsPerTurn = 512
     private static let readBytes = 64 * 1024
-    /// After it has read, the thread lets events gather for so long. One that waits in
-    /// epoll_wait(2) is woken for each that comes, and where the server is on this machine its CPU
-    /// does that: two fifths of what a delivery cost. The kernel's receive times don't change.
+    /// After a read, the thread sleeps this long to let events accumulate. A thread in
+    /// epoll_wait(2) is woken for every event, and a server on the same machine pays for those
+    /// wake-ups: two fifths of the cost of a delivery. The kernel's receive times don't change.
     private static let gatherNs = 100_000
-    /// Until a stream says otherwise.
+    /// The reconnect delay, until a stream sets its own.
     private static let retryMs: UInt32 = 500
     private static let reopenEveryNs: UInt64 = 50_000_000
     private static let tickMs: Int32 = 50
@@ -62,9 +63,10 @@ import Synchronization
     private static let lookEveryNs: UInt64 = 20_000_000
     /// Replies to all requests for a stream are expected within this time.
     private static let settleNs: UInt64 = 30_000_000_000
-    /// How many requests are out before the replies are looked at: below any listen backlog.
+    /// How many requests are sent before replies are read. This is below any listen backlog.
     private static let connectBurst = 100
-    /// `SO_TIMESTAMPNS` and the control message of the same number; the header of one.
+    /// `SO_TIMESTAMPNS`, which is also the type of its control message; and the size of a control
+    /// message header.
     private static let timestampNs: Int32 = 35
     private static let controlHeaderBytes = 16
 
@@ -91,9 +93,9 @@ import Synchronization
     private var fromNs: UInt64 = .max
     private var untilNs: UInt64 = .max
     private var reopenAtNs: UInt64 = 0
-    /// Nobody is made anew while the run ends.
+    /// No listener reconnects while the run is ending.
     private var isEnding = false
-    /// What the wall clock is ahead of the monotonic one, read anew each turn.
+    /// The offset of the wall clock from the monotonic clock, refreshed every turn.
     private var wallOffsetNs: UInt64 = 0
 
     static func make(
@@ -162,7 +164,7 @@ import Synchronization
     // MARK: The run
 
     /// Opens all streams and waits for the heads of their replies. Throws when the first cannot be
-    /// opened; others are counted.
+    /// opened; later failures are only counted.
     mutating func connect() throws(SystemError) {
         let beganNs = Clock.monotonicNs()
         for index in 0..<plan.listeners {
@@ -226,7 +228,7 @@ import Synchronization
 
     // MARK: Accounts
 
-    /// For each key, the events that the server took in the measured time.
+    /// For each key, the events that the server accepted in the measured time.
     private func takenPerKey() -> [UInt32] {
         var taken = [UInt32](repeating: 0, count: plan.keys)
         guard let log else { return taken }
@@ -274,7 +276,7 @@ import Synchronization
         }
     }
 
-    /// Lets those that are to stop reading stop, or read on.
+    /// Pauses or resumes reading for the listeners that are marked `isStopped`.
     private func listen(_ isListening: Bool) {
         for index in 0..<plan.listeners {
             let slot = unsafe slots + index
@@ -282,7 +284,8 @@ import Synchronization
             var event = unsafe epoll_event()
             unsafe event.events = isListening ? EPOLLIN.rawValue : 0
             unsafe event.data.u64 = UInt64(index)
-            // An end of the connection shows all the same where it may, and must not be read.
+            // Remove the socket from epoll: otherwise a hang-up could still be reported and cause a
+            // read.
             let call = isListening ? EPOLL_CTL_ADD : EPOLL_CTL_DEL
             _ = unsafe epoll_ctl(epollFD, call, slot.pointee.fd, &event)
         }
@@ -350,7 +353,8 @@ import Synchronization
         }
     }
 
-    /// One recvmsg(2) into the buffer. `arrivedNs` is when the last of the bytes came to TCP.
+    /// One recvmsg(2) into the buffer. `arrivedNs` is when the last of the bytes reached the TCP
+    /// stack.
     private func receive(_ fd: Int32, arrivedNs: inout UInt64) -> Int {
         unsafe withUnsafeTemporaryAllocation(byteCount: 128, alignment: 8) { room in
             var vector = unsafe iovec(iov_base: buffer, iov_len: Self.readBytes)
@@ -362,7 +366,8 @@ import Synchronization
                 unsafe message.msg_controllen = room.count
                 let count = unsafe recvmsg(fd, &message, Int32(MSG_DONTWAIT))
                 guard count > 0 else { return count }
-                // A header (length, level, type), then its data; only this one is asked for.
+                // A control message is a header (length, level, type) and data. Only the timestamp
+                // was requested.
                 let wanted = Self.controlHeaderBytes + MemoryLayout<timespec>.size
                 if unsafe message.msg_controllen >= wanted,
                     unsafe room.load(fromByteOffset: 12, as: Int32.self) == Self.timestampNs
@@ -514,7 +519,7 @@ import Synchronization
         unsafe figures.pointee.delivery.record(tookNs)
         if tookNs > plan.staleNs { unsafe figures.pointee.stale += 1 }
         if isNew {
-            // Of what had been told before, the next change is how long ago?
+            // Staleness: the time since the first change after the previously received event.
             let sinceNs = newestBefore > 0 ? log.behindSinceNs(event: newestBefore - 1) : nil
             let sinceOrSentNs = sinceNs ?? stamp.sentNs
             unsafe figures.pointee.behind.record(
@@ -587,8 +592,7 @@ import Synchronization
         }
     }
 
-    /// Leaves the request in the buffer: the prepared one, or where there is an id to go on from
-    /// one with that in it.
+    /// Writes the prepared request to the buffer, and adds the id to resume from if there is one.
     private func ask(_ slot: UnsafeMutablePointer<Slot>, _ index: Int) -> Int {
         unsafe request.write(to: buffer, key: slot.pointee.key)
         let figures = unsafe self.figures
@@ -614,7 +618,7 @@ import Synchronization
         settled += 1
     }
 
-    /// As a browser does, the stream is asked for again after a while.
+    /// Closes an ended stream. The listener reconnects after a delay, as a browser does.
     private mutating func ended(_ index: Int) {
         let figures = unsafe self.figures
         let slot = unsafe slots + index

@@ -1,7 +1,7 @@
 import Machine
 import Synchronization
 
-/// The threads that listen, from their start to their figures.
+/// Starts the listening threads and collects their figures.
 @safe struct Listeners: ~Copyable {
     let count: Int
     let figures: UnsafeMutablePointer<ListenerFigures>
@@ -67,7 +67,8 @@ import Synchronization
         return all
     }
 
-    /// How late the last listener was, for each event of the measured time that all have heard.
+    /// Records the latency of the slowest listener, for each measured event that all listeners
+    /// received.
     func lastListeners(
         _ log: EventLog, listenersOfKey: [UInt32], fromNs: UInt64, untilNs: UInt64,
         ours: inout Histogram, kernel: inout Histogram
@@ -125,7 +126,7 @@ import Synchronization
             unsafe figures.pointee.failure = "\(error)"
             unsafe control.pointee.ready.add(1, ordering: .releasing)
         }
-        // Without writers it is the listeners whose end is waited for.
+        // Without writers, the main thread waits for the listeners to finish instead.
         if plan.writers == 0 {
             unsafe control.pointee.sendersDone.add(1, ordering: .releasing)
         }

@@ -6,7 +6,7 @@ struct LoadPlan: Sendable {
     var usesTLS = false
     var thread = 0
     var threads = 1
-    /// This thread's own.
+    /// The number of connections of this thread.
     var connections = 64
     var pipeline = 1
     /// The share of requests that read.
@@ -23,7 +23,7 @@ struct LoadPlan: Sendable {
 
     var warmupNs: UInt64 = 0
     var durationNs: UInt64 = 0
-    /// This thread's own, when the run ends by number and not by time.
+    /// This thread's request limit, if the run ends by request count and not by time.
     var requestsMax: UInt64? = nil
     var timeoutNs: UInt64 = 5_000_000_000
     var drainNs: UInt64 = 2_000_000_000

@@ -89,7 +89,7 @@ struct Peer: Sendable {
         return fd
     }
 
-    /// An interrupted connect goes on by itself: waits for its end.
+    /// Waits for an interrupted connect to finish: it continues in the background.
     private static func isConnected(_ fd: Int32) -> Bool {
         var wanted = pollfd(fd: fd, events: Int16(POLLOUT), revents: 0)
         while unsafe poll(&wanted, 1, Int32(connectTimeoutSeconds * 1000)) < 0, errno == EINTR {}

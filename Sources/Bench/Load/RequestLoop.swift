@@ -4,11 +4,11 @@ import Synchronization
 
 /// One thread that sends requests and times the replies, in a closed or an open loop.
 ///
-/// It has the server's own shape, so that it is never the slower of the two: connections are slots
-/// of plain data, requests are prepared once, replies are recognised by their head, nothing is
+/// It is built like the server, so that it is never the slower of the two: connections are slots of
+/// plain data, requests are prepared once, replies are recognised by their head, nothing is
 /// allocated. A closed loop sends the next batch of a connection when the last one is answered; an
-/// open loop sends when `Arrivals` says so, on any free connection, and counts latency from there
-/// also when no connection was free.
+/// open loop sends when `Arrivals` says so, on any free connection, and counts latency from that
+/// scheduled time, even if no connection was free.
 @safe struct RequestLoop: ~Copyable {
     /// One request that has no reply yet.
     struct Pending {
@@ -23,7 +23,7 @@ import Synchronization
         var state: State
         /// The driver has a send of this socket in flight.
         var isSending: Bool
-        /// The replies are here, and the driver has still to say that the send is over.
+        /// The replies have arrived, but the driver has not yet reported the send's completion.
         var isFreeAfterSend: Bool
         var owed: Int32
         var next: Int32
@@ -33,7 +33,7 @@ import Synchronization
         var resp: RESPReplyReader
     }
 
-    /// How often connections are looked over for replies that don't come.
+    /// How often connections are checked for overdue replies.
     private static let sweepNs: UInt64 = 100_000_000
     private static let carryBytes = HTTPReplyReader.headBytesMax
 
@@ -48,9 +48,9 @@ import Synchronization
 
     private let read: RequestTemplate
     private let write: RequestTemplate
-    /// Requests below it read, of random numbers of 32 bits.
+    /// A request is a read if a random 32-bit number is below this bound.
     private let readBound: UInt64
-    /// All requests of a batch at once, where they never differ.
+    /// A whole prepared batch of requests, if the requests never vary.
     private let constant: UnsafeMutablePointer<UInt8>?
 
     private let slots: UnsafeMutablePointer<Slot>
@@ -152,7 +152,7 @@ import Synchronization
     // MARK: The run
 
     /// Makes all connections. Throws only when the first cannot be made: the target is wrong then,
-    /// and later ones are merely counted.
+    /// and later failures are merely counted.
     mutating func connect() throws(SystemError) {
         for index in 0..<plan.connections {
             do throws(SystemError) {
@@ -163,7 +163,8 @@ import Synchronization
         }
     }
 
-    /// Sends from `startNs` until the plan is fulfilled and every reply is here or given up.
+    /// Sends from `startNs` until the plan is fulfilled and every reply has arrived or is
+    /// abandoned.
     mutating func run(startNs: UInt64) {
         fromNs = startNs + plan.warmupNs
         untilNs = plan.requestsMax == nil ? fromNs + plan.durationNs : .max
@@ -205,7 +206,7 @@ import Synchronization
         cpuStartNs = ThreadClock.cpuNs()
     }
 
-    /// How long there is nothing to do but listen.
+    /// How long the loop may wait for completions before other work is due.
     private func waitNs(_ nowNs: UInt64) -> UInt64 {
         var dueNs = min(sweepAtNs, isSending ? untilNs : .max)
         if plan.rate != nil, isSending, idleCount > 0 { dueNs = min(dueNs, arrivals.nextNs) }
@@ -224,7 +225,7 @@ import Synchronization
         }
         let isBehind = plan.rate != nil && arrivals.nextNs < untilNs && !isSpent
         if owedTotal == 0, !isBehind {
-            // A run by number ends with its last reply.
+            // A run with a request limit ends with its last reply.
             if plan.requestsMax != nil { endByNumber(nowNs) }
             return true
         }
@@ -239,7 +240,8 @@ import Synchronization
 
     private var isSpent: Bool { plan.requestsMax.map { begun >= $0 } ?? false }
 
-    /// What has no reply by now took at least this long; leaving it out would flatter the server.
+    /// Records the wait of unanswered requests as their latency. Omitting them would flatter the
+    /// server.
     private mutating func finish(_ nowNs: UInt64) {
         let figures = unsafe self.figures
         for index in 0..<plan.connections where unsafe slots[index].owed > 0 {
@@ -257,7 +259,7 @@ import Synchronization
         }
     }
 
-    // MARK: What the driver says
+    // MARK: Completions
 
     private mutating func act(on completion: Completion) {
         switch completion.kind {
@@ -363,7 +365,8 @@ import Synchronization
 
     // MARK: Sending
 
-    /// A connection may take its next batch: at once in a closed loop, else when something is due.
+    /// Marks a connection as free. It sends its next batch at once in a closed loop, otherwise when
+    /// a request is due.
     private mutating func isFree(_ index: UInt32, _ nowNs: UInt64) {
         let figures = unsafe self.figures
         let slot = unsafe slots + Int(index)
@@ -389,15 +392,15 @@ import Synchronization
         send(index, count, nowNs)
     }
 
-    /// Sends what is due, on free connections, as many requests together as the pipeline allows.
-    /// Returns the time, which sending takes some of.
+    /// Sends due requests on free connections, in batches up to the pipeline depth. Returns the
+    /// current time, because sending takes a while.
     private mutating func sendDue(_ earlierNs: UInt64) -> UInt64 {
         let figures = unsafe self.figures
         var nowNs = earlierNs
         while idleCount > 0, arrivals.nextNs <= nowNs, arrivals.nextNs < untilNs, !isSpent {
             idleCount -= 1
             let index = unsafe idle[idleCount]
-            // One that closed while it was free is not in the list, see `close`.
+            // A connection that closed while it was free is not in the list, see `close`.
             let slot = unsafe slots + Int(index)
             let first = unsafe pending + Int(index) * plan.pipeline
             var count = 0
@@ -492,7 +495,7 @@ import Synchronization
         driver.receive(index)
     }
 
-    /// One that fails is tried again by the next sweep.
+    /// If the connect fails, the next sweep retries it.
     private mutating func reopen(_ index: UInt32) {
         do throws(SystemError) {
             try open(index)
@@ -535,7 +538,7 @@ import Synchronization
         driver.close(index)
     }
 
-    /// Requests that will have no reply took at least as long as they have waited.
+    /// Abandons a connection's pending requests. Their wait so far counts as their latency.
     private mutating func giveUp(_ index: UInt32, _ nowNs: UInt64) {
         let figures = unsafe self.figures
         let slot = unsafe slots + Int(index)

@@ -8,15 +8,15 @@ import Glibc
     static let keysMax = 99_999_999
     static let keyPlaceholder = "{key}"
     private static let keySample = "key00000000"
-    /// Stands for words in a prepared value: a byte that is in no request otherwise.
+    /// The placeholder for words in a prepared value: a byte that requests never contain otherwise.
     private static let wordsMark: UInt8 = 0x01
 
     let bytes: UnsafeMutablePointer<UInt8>
     let count: Int
-    /// Where the key's digits and the stamp stand, or -1.
+    /// The offsets of the key's digits and of the stamp, or -1.
     let keyPlace: Int
     let stampPlace: Int
-    /// Where words are filled in that differ from key to key, or -1, and how many bytes of them.
+    /// The offset (or -1) and the length of the words, which differ from key to key.
     private let wordsPlace: Int
     private let wordsCount: Int
 
@@ -68,8 +68,8 @@ import Glibc
             + String(decoding: bytes[(range + keyPlaceholder.utf8.count)...], as: UTF8.self)
     }
 
-    /// A value of `size` bytes: a stamp's place first where one is wanted, then letters that
-    /// neither compress to nothing nor need an escape, or the places of words.
+    /// A value of `size` bytes. It begins with room for a stamp if `isStamped`. The rest is
+    /// placeholders for words, or letters that neither compress to nothing nor need escaping.
     static func value(size: Int, isStamped: Bool, isWords: Bool = false) -> [UInt8] {
         var random = Random(seed: 42)
         var bytes: [UInt8] = []

@@ -63,7 +63,7 @@ import Machine
         unsafe BIO_write(SSL_get_rbio(sessions[Int(index)]), bytes, Int32(count))
     }
 
-    /// The next whole record of what was received. It is valid until the next call.
+    /// Decrypts the next complete TLS record. The bytes are valid until the next call.
     func decrypt(_ index: UInt32) -> (bytes: UnsafePointer<UInt8>, count: Int)? {
         let count = unsafe SSL_read(sessions[Int(index)], plain, Int32(Self.recordBytesMax))
         guard count > 0 else { return nil }

@@ -3,7 +3,7 @@ import Glibc
 import Machine
 import Synchronization
 
-/// How this run's threads reach the kernel: chosen once, made by each thread for itself.
+/// The kind of driver is chosen once per run. Each thread then makes its own driver with this.
 struct DriverMaker: Sendable {
     private let choice: IOProbe.Choice
 
@@ -37,11 +37,11 @@ struct DriverMaker: Sendable {
     }
 }
 
-/// The requests of a run as they are written, for each thread to prepare its own.
+/// The request texts of a run. Each thread prepares its own templates from them.
 struct RequestTexts: Sendable {
     let settings: Settings
     let headers: [String]
-    /// Writes carry stamps, for listeners to know them by.
+    /// Writes carry stamps, so that listeners can identify them.
     var isStamped = false
 
     var read: RequestTemplate {
@@ -89,7 +89,7 @@ struct RequestTexts: Sendable {
     private static let respKey = RequestTemplate.withKey("bench:\(RequestTemplate.keyPlaceholder)")
 }
 
-/// The threads that send, from their start to their figures.
+/// Starts the sending threads and collects their figures.
 @safe struct Senders: ~Copyable {
     let count: Int
     let figures: UnsafeMutablePointer<ThreadFigures>
@@ -212,7 +212,8 @@ final class ThreadHandle: Sendable {
 extension RunControl {
     private static let pauseUs: UInt32 = 200
 
-    /// A thread's side: the moment to start, or nil when the run is called off.
+    /// Called by a load thread. Waits for the start time and returns it; nil if the run is
+    /// cancelled.
     func waitForStart() -> UInt64? {
         while true {
             let startNs = startNs.load(ordering: .acquiring)
@@ -222,7 +223,7 @@ extension RunControl {
         }
     }
 
-    /// The main thread's side.
+    /// Called by the main thread. Waits until `count` threads are ready.
     func waitUntilReady(_ count: Int) {
         while ready.load(ordering: .acquiring) < count { usleep(Self.pauseUs) }
     }
@@ -230,15 +231,15 @@ extension RunControl {
 
 /// The calling thread's own clock.
 enum ThreadClock {
-    /// What it has used of its processor.
+    /// The CPU time that the calling thread has used.
     static func cpuNs() -> UInt64 {
         var time = timespec()
         unsafe clock_gettime(CLOCK_THREAD_CPUTIME_ID, &time)
         return UInt64(time.tv_sec) &* 1_000_000_000 &+ UInt64(time.tv_nsec)
     }
 
-    /// Asks for timers that are not late on purpose: the kernel gathers wake-ups within 50 us by
-    /// default. Where it refuses, the lateness that is reported says so.
+    /// Reduces the timer slack: by default the kernel coalesces wake-ups within 50 us. If the
+    /// kernel refuses, the effect shows in the reported lateness.
     static func wakePrecisely() {
         var link = [CChar](repeating: 0, count: 64)
         // "PID/task/TID"

@@ -1,25 +1,25 @@
 import Glibc
 
-/// What a published value carries, so that whoever receives it knows which event it is, how old
-/// it is, and whether it belongs to this run at all.
+/// A marker in each published value. It tells a listener which event this is, how old it is, and
+/// whether it belongs to this run.
 ///
-/// It is plain text of fixed width without anything JSON would escape, so it is found by search
-/// whatever envelope a server puts around a value, and written into a prepared request in place.
+/// A stamp is fixed-width text that needs no JSON escapes. So a search finds it in any envelope
+/// that a server puts around a value, and it can be written into a prepared request in place.
 struct Stamp: Equatable {
     /// `ntb1`, five numbers of eight hexadecimal digits, one of sixteen.
     static let byteCount = 4 + 5 * 8 + 16
 
-    /// Tells this run's events from what an earlier run left in the server.
+    /// Distinguishes this run's events from values that an earlier run left in the server.
     var run: UInt32
     /// Counts all events of a run.
     var event: UInt32
     var key: UInt32
     /// Counts the events of one key, from 1.
     var sequence: UInt32
-    /// All events of the key up to this number had been answered when this one was sent, so it has
-    /// to come after them. Writes that are under way together have no order among them.
+    /// All events of the key up to this number were acknowledged before this event was sent, so it
+    /// must arrive after them. Concurrent writes have no order.
     var settled: UInt32
-    /// When it was meant to be sent, of this machine's monotonic clock.
+    /// The scheduled send time, on this machine's monotonic clock.
     var sentNs: UInt64
 
     func write(to place: UnsafeMutablePointer<UInt8>) {

@@ -1,23 +1,24 @@
 import Glibc
 
-/// What a listener asks for: the first time, and again when its stream has ended and it knows the
-/// id of the last event it had.
+/// A listener's subscribe request: for the first connection, and for resuming from the last event
+/// id.
 struct SubscriptionText: Sendable {
     let path: String
     let host: String
     let headers: [String]
     let isWebSocket: Bool
 
-    /// Ids are opaque and short; a longer one is not gone on from.
+    /// Ids are opaque and short. A listener does not resume from a longer one.
     static let idBytesMax = 192
 
-    /// One key for all: it guards against caches, of which there are none here.
+    /// All connections use the same WebSocket key. It only guards against caches, and there are
+    /// none here.
     private static let upgrade = [
         "Upgrade: websocket", "Connection: Upgrade", "Sec-WebSocket-Version: 13",
         "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
     ]
 
-    /// For each thread to prepare its own.
+    /// Each thread makes its own template.
     var template: RequestTemplate {
         .http(
             method: "GET", path: path, host: host,
@@ -56,8 +57,7 @@ struct SubscriptionText: Sendable {
     }
 }
 
-/// What an event is, whichever way it came: as a frame of an event stream or as the one JSON object
-/// of a WebSocket message.
+/// A received event, from either an event stream or the JSON object of a WebSocket message.
 @safe struct LiveMessage {
     enum Kind { case change, reset, lagged, bye }
 
@@ -67,7 +67,7 @@ struct SubscriptionText: Sendable {
     var id: UnsafePointer<UInt8>? = nil
     var idCount = 0
 
-    /// Names other than these are a change's, or another server's own.
+    /// Any other name counts as a change, including the event names of other servers.
     private static func kind(_ name: UnsafePointer<UInt8>?, _ count: Int) -> Kind {
         guard let name = unsafe name else { return .change }
         if unsafe equal(name, count, "lagged") { return .lagged }
@@ -84,7 +84,7 @@ struct SubscriptionText: Sendable {
         kind = unsafe Self.kind(step.name, step.nameCount)
     }
 
-    /// `{"id":"…","event":"Updated",…}`: the two members are looked for where they have to be.
+    /// `{"id":"…","event":"Updated",…}`: the two members are expected at the start, in this order.
     init(webSocket data: UnsafeMutablePointer<UInt8>, _ count: Int) {
         unsafe self.data = unsafe data
         dataCount = count
@@ -99,7 +99,7 @@ struct SubscriptionText: Sendable {
         }
     }
 
-    /// Of `lagged`: how many events were left out.
+    /// The number of events that a `lagged` message reports as skipped.
     var skipped: UInt32 {
         guard let place = unsafe Self.place(of: "\"skipped\":", data, dataCount) else { return 0 }
         var value: UInt32 = 0
@@ -114,7 +114,7 @@ struct SubscriptionText: Sendable {
         return value
     }
 
-    /// What a stream begins with is the state, not an event.
+    /// Whether this is the initial state that a stream begins with, rather than a change.
     var isInitial: Bool { unsafe Self.place(of: "\"initial\":true", data, dataCount) != nil }
 
     private static func member(
@@ -134,7 +134,7 @@ struct SubscriptionText: Sendable {
         unsafe count == word.utf8CodeUnitCount && memcmp(text, word.utf8Start, count) == 0
     }
 
-    /// Words begin with a quotation mark, of which texts have few.
+    /// Finds `word` in the text. It begins with a quotation mark, which is rare in the text.
     private static func place(
         of word: StaticString, _ text: UnsafeMutablePointer<UInt8>, _ count: Int
     ) -> Int? {

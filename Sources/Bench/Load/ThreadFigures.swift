@@ -1,25 +1,26 @@
 import Synchronization
 
-/// What one thread counted. The thread writes it, and after the thread has ended the main one
-/// reads it; only `progress` is looked at in between.
+/// The counters of one sending thread. The main thread reads only `progress` until this thread has
+/// ended.
 struct ThreadFigures: ~Copyable {
-    /// From the intended time to the reply, of requests meant for the measured time.
+    /// Latency from the scheduled send time to the reply, for requests scheduled in the measured
+    /// period.
     var reads = Histogram()
     var writes = Histogram()
-    /// From the moment at which a request was due and a connection free to the moment of sending:
-    /// what the generator itself added.
+    /// The delay that the generator added: from when a request was due and a connection was free,
+    /// until the send.
     var lateness = Histogram()
 
-    /// Replies within the measured time, and the requests meant for it.
+    /// Replies received in the measured period, and requests scheduled for it.
     var replied: UInt64 = 0
     var intended: UInt64 = 0
-    /// By the first digit of their status; RESP counts as 2, its errors as 5.
+    /// Replies by the first digit of their status; RESP counts as 2, its errors as 5.
     var statuses = InlineArray<6, UInt64>(repeating: 0)
     /// RESP's nil, for a key that is not there.
     var absent: UInt64 = 0
     var bytesIn: UInt64 = 0
 
-    /// Requests that got no reply within the time limit, before a connection ended, before the end.
+    /// Requests without a reply: they timed out, their connection ended, or the run ended.
     var timedOut: UInt64 = 0
     var lost: UInt64 = 0
     var unfinished: UInt64 = 0
@@ -28,7 +29,7 @@ struct ThreadFigures: ~Copyable {
     var connectFailures: UInt64 = 0
     var violations: UInt64 = 0
 
-    /// Of the measured time.
+    /// The start, the end and the CPU time of the measured period.
     var startNs: UInt64 = 0
     var endNs: UInt64 = 0
     var cpuNs: UInt64 = 0
@@ -58,14 +59,15 @@ struct ThreadFigures: ~Copyable {
     }
 }
 
-/// What the main thread and the others tell each other. Times are of the monotonic clock.
+/// State shared between the main thread and the load threads. Times are on the monotonic clock.
 struct RunControl: ~Copyable {
     /// Threads that have their connections, or have failed to make them.
     let ready = Atomic<Int>(0)
     /// 0 until all are ready; `.max` when the run is called off.
     let startNs = Atomic<UInt64>(0)
-    /// Threads that send have finished: listeners may stop once they have heard everything.
+    /// How many sending threads have finished. After the last, listeners may stop once they have
+    /// received everything.
     let sendersDone = Atomic<Int>(0)
-    /// The run is to end now, and to report what it has.
+    /// The run must end now and report its results so far.
     let interrupted = Atomic<Bool>(false)
 }

@@ -1,41 +1,42 @@
 /// Compares the events that one listener of one key received with those it should have received.
 ///
-/// A stream may leave events out, if it says so: with `lagged`, which tells how many, or by
-/// beginning anew with the present state, on a first connection or after `reset`. Everything else
-/// that was written and not heard was missed. A connection that asked to go on from an id and is
-/// given the present state without `reset` has said nothing, so its gap counts as missed.
+/// A stream may skip events if it reports that: with `lagged`, which gives their number, or by
+/// restarting from the current state, on a first connection or after `reset`. Any other event that
+/// was written and not received counts as missed. That includes the gap of a resuming connection
+/// that gets the current state without `reset`.
 struct Account {
     enum Verdict: Equatable {
         case new
-        /// Heard after a later one, and rightly so: the two were written at the same time.
+        /// Received after a later event. That is allowed, because the two writes were concurrent.
         case overtaken
         case outOfOrder
         case duplicate
-        /// The present state, of which the stream has told no more than it had to.
+        /// The current state of the key, rather than a change.
         case state
     }
 
     private var heard = Heard()
-    /// Distinct events of the measured time.
+    /// Distinct events received from the measured period.
     private(set) var heardCount: UInt32 = 0
-    /// Events of the measured time that the stream has said it left out.
+    /// Events of the measured period that the stream reported as skipped.
     private(set) var excused: UInt32 = 0
-    /// The number of the newest event heard, counted from 1; 0 for none.
+    /// The number of the newest event received, counted from 1; 0 for none.
     private(set) var newestEvent: UInt32 = 0
-    /// The next event may be the present state. Looking for the mark in each would cost time.
+    /// The next event may be the initial state. Searching every event for that marker would cost
+    /// time.
     private(set) var awaitsState = true
     private var mayLeap = true
 
-    /// The highest number of the key that was heard, as an event or as the state.
+    /// The highest sequence number received, as an event or as the state.
     var highest: UInt32 { heard.highest }
 
-    /// A connection begins: one that resumes promises that nothing is left out.
+    /// Notes a new connection. A resumed stream must not skip events.
     mutating func connected(isResuming: Bool) {
         awaitsState = true
         mayLeap = !isResuming
     }
 
-    /// The server can't go on from the id: the state follows.
+    /// The server cannot resume from the id, and sends the current state next.
     mutating func reset() {
         awaitsState = true
         mayLeap = true
@@ -48,14 +49,14 @@ struct Account {
         awaitsState = false
         let highest = heard.highest
         if isState, stamp.sequence <= highest {
-            // The same state again is no news; an older one is a step back.
+            // The same state may be repeated. An older state is out of order.
             return stamp.sequence < highest && stamp.sequence <= heard.settled
                 ? .outOfOrder : .state
         }
         let verdict = heard.noteEvent(stamp.sequence, settled: stamp.settled)
         if stamp.sequence > highest { newestEvent = stamp.event &+ 1 }
         if isState {
-            // It stands for the events up to it, itself among them.
+            // The state covers all events up to and including its own sequence number.
             if mayLeap, isMeasured { excused += stamp.sequence - highest }
             mayLeap = false
             return .state

@@ -13,11 +13,11 @@ struct Arrivals {
     private var offsetNs: Double
     private var random: Random
 
-    /// The moment of the next request, of the monotonic clock.
+    /// The time of the next request, on the monotonic clock.
     private(set) var nextNs: UInt64
 
-    /// One thread's share of `perSecond` requests, which all threads have together. Even arrivals
-    /// of several threads interleave; Poisson ones add up to Poisson by themselves.
+    /// One thread's share of the total rate `perSecond`. Even arrivals of several threads
+    /// interleave; Poisson ones add up to Poisson by themselves.
     init(
         _ kind: Kind, perSecond: Double, thread: Int, threads: Int, startNs: UInt64,
         random: Random

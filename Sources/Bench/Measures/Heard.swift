@@ -5,7 +5,7 @@
 struct Heard {
     enum Verdict {
         case new
-        /// Heard after a later one, and rightly so: the two were written at the same time.
+        /// Received after a later event. That is allowed, because the two writes were concurrent.
         case overtaken
         case outOfOrder
         case duplicate
@@ -18,7 +18,7 @@ struct Heard {
     /// All events up to this one were acknowledged before one of the received events was sent.
     private(set) var settled: UInt32 = 0
 
-    /// An event older than the window can't be told from a duplicate, and is taken for late.
+    /// An event older than the window cannot be recognised as a duplicate, so it counts as late.
     mutating func noteEvent(_ sequence: UInt32, settled before: UInt32) -> Verdict {
         let isLate = sequence <= settled
         settled = max(settled, before)

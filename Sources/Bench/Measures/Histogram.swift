@@ -2,8 +2,8 @@
 ///
 /// A percentile is answered with the middle of its bucket, so it is within 0.4 % of what sorting
 /// all values would give, whatever their number; minimum, maximum, count and sum are exact.
-/// Histograms of several threads or runs are merged by adding their buckets, which averages of
-/// percentiles would not survive. Recording touches one counter and allocates nothing.
+/// Histograms of several threads or runs are merged by adding their buckets; averaging their
+/// percentiles would be wrong. Recording touches one counter and allocates nothing.
 @safe struct Histogram: ~Copyable {
     /// 128 buckets for each power of two.
     private static let detailBits = 7

@@ -1,7 +1,7 @@
 import Glibc
 
-/// Random numbers that a seed repeats (SplitMix64). One for each thread, so that a run asks for
-/// the same keys at the same times whatever the machine does.
+/// Reproducible random numbers from a seed (SplitMix64). One for each thread, so that a run asks
+/// for the same keys at the same times whatever the machine does.
 struct Random {
     private var state: UInt64
 
@@ -16,11 +16,11 @@ struct Random {
         return mixed ^ (mixed >> 31)
     }
 
-    /// From 0 up to 1, which is never reached.
+    /// A number in `0..<1`.
     @inline(__always)
     mutating func unit() -> Double { Double(next() >> 11) * 0x1p-53 }
 
-    /// From 0 up to the bound, which is never reached.
+    /// A number in `0..<bound`.
     @inline(__always)
     mutating func below(_ bound: UInt32) -> UInt32 {
         UInt32(truncatingIfNeeded: ((next() >> 32) &* UInt64(bound)) >> 32)

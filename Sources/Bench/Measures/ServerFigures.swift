@@ -1,8 +1,8 @@
 import Glibc
 
-/// What the server under measurement uses, by its process and its control group, at one moment.
+/// The server's resource usage at one moment, read from its process and its control group.
 struct ServerFigures: Equatable {
-    /// Resident memory of the process, and the most there ever was.
+    /// Resident memory of the process, and its peak.
     var rss: UInt64?
     var rssMax: UInt64?
     /// The process's private resident memory, without code and other pages mapped from files.
@@ -10,11 +10,11 @@ struct ServerFigures: Equatable {
     /// Processor time of the process, or of the group.
     var userNs: UInt64?
     var systemNs: UInt64?
-    /// What the group is charged for, the kernel's memory for it included; and that alone.
+    /// The control group's memory including kernel memory, and its kernel memory alone.
     var groupMemory: UInt64?
     var groupKernelMemory: UInt64?
-    /// Everything that a limit on the group counts. The second version's figure has the sockets'
-    /// buffers in it; the first keeps them apart.
+    /// All memory that counts towards the group's limit. The figure of cgroup v2 includes socket
+    /// buffers; v1 reports them separately.
     var groupCharge: UInt64? { groupMemory.map { $0 + (groupSocketMemory ?? 0) } }
     private(set) var groupSocketMemory: UInt64?
     /// The kernel's tables and TCP's buffers on the whole machine, for servers without a group.
@@ -44,7 +44,7 @@ struct ServerFigures: Equatable {
             }
             threads = Self.field("Threads:", status).flatMap { Int($0) }
         }
-        // The name in parentheses may hold anything, so what counts begins after its end.
+        // The process name in parentheses may contain any character, so parsing begins after it.
         guard let stat = SmallFile.text("/proc/\(pid)/stat"), let end = stat.lastIndex(of: ")")
         else { return }
         let fields = stat[stat.index(after: end)...].split(separator: " ")

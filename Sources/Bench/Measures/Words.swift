@@ -1,17 +1,17 @@
 import Glibc
 
-/// Text that looks like text: words of a vocabulary, the k-th about as often as 1/k, as in
-/// anything people write, and some seven bytes long with their space: 348 bytes are fifty of them.
-/// Random letters would not compress, and one text for all records would compress to nothing; both
-/// would flatter or wrong whatever keeps them.
+/// Realistic text from a vocabulary. As in natural language, the k-th word has a frequency of about
+/// 1/k. A word with its space averages seven bytes, so 348 bytes are fifty words. Random letters
+/// would not compress, and one text for all records would compress to nothing. Both would distort
+/// the results for storage.
 @safe final class Words: Sendable {
-    /// Drawn from by 12 random bits; so the rarest words come about once in 4096.
+    /// Each word is drawn with 12 random bits, so the rarest words occur about once in 4096.
     private static let drawBits = 12
     private static let wordCount = 1500
-    /// Of a word that is put together, at least.
+    /// The minimum length of a generated word.
     private static let letters = 6
 
-    /// One in eight is of these; the rest are put together from beginnings and endings.
+    /// One word in eight comes from this list. The rest are generated from beginnings and endings.
     private static let common = """
         the of and to in is you that it he was for on are as with his they at be this have from or \
         one had by word but not what all were we when your can said there use an each which she do \
@@ -59,7 +59,7 @@ import Glibc
                 words.append(next)
                 continue
             }
-            // Each pair is met once: the steps of endings have no divisor in common with their number.
+            // Each pair occurs once: the step through the endings is coprime to their count.
             let beginning = Self.beginnings[pair % Self.beginnings.count]
             let ending = Self.endings[
                 (pair / Self.beginnings.count + pair * 10) % Self.endings.count]

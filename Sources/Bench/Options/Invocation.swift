@@ -82,7 +82,7 @@ enum Invocation {
         return option.name
     }
 
-    /// Defaults that depend on the command, and what is wrong between options.
+    /// Applies the defaults that depend on the command, and checks for conflicting options.
     private static func settle(
         _ settings: inout Settings, _ given: Set<String>
     ) throws(UsageError) {

@@ -1,4 +1,4 @@
-/// Everything a run was told, typed and within range.
+/// All options of a run, typed and within range.
 struct Settings: Sendable {
     enum Command: String, CaseIterable, Sendable { case get, put, mixed, push, hold, resp, verify }
     enum DriverChoice: String, CaseIterable, Sendable { case auto, uring, epoll }
@@ -10,10 +10,10 @@ struct Settings: Sendable {
     var command = Command.get
     var host = "127.0.0.1"
     var port: UInt16 = 6660
-    /// Asked for as it is; nil: keys of the table.
+    /// A path that is requested verbatim; nil: request keys of the table.
     var path: String?
 
-    // How much.
+    // The amount of load.
     var connections = 64
     var threads = 1
     var pipeline = 1
@@ -25,7 +25,7 @@ struct Settings: Sendable {
     var timeoutMs = 5_000
     var drainMs = 2_000
 
-    // Of what.
+    // The data.
     var table = "bench"
     var keys = 10_000
     var size = 256
@@ -47,10 +47,10 @@ struct Settings: Sendable {
     var publishPath: String?
     var publishMethod = "PUT"
     var body = Body.json
-    /// Written as it is, in place of a value.
+    /// Sent verbatim instead of a generated value.
     var payload: String?
 
-    // How.
+    // Transport and execution.
     var driver = DriverChoice.auto
     var usesTLS = false
     var sources = 1
@@ -60,12 +60,12 @@ struct Settings: Sendable {
     var pid: Int?
     var cgroup: String?
 
-    // Of verify.
+    // Options of `verify`.
     var needletail: String?
     var launcher: String?
     var only: [String] = []
 
-    // What is printed.
+    // Output.
     var isJSON = false
     var isQuiet = false
     var label = ""

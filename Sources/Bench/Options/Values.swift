@@ -1,4 +1,4 @@
-/// Values as people write them. Reading is strict: what is not understood is refused, not guessed.
+/// Parses option values. Parsing is strict: invalid text is refused, not guessed at.
 enum Values {
     static func whole(_ text: some StringProtocol) -> Int? {
         guard !text.isEmpty, text.utf8.allSatisfy({ (0x30...0x39).contains($0) }) else {
@@ -34,7 +34,7 @@ enum Values {
         return nil
     }
 
-    /// What may stand in a request line or a field: printable, in one line, not empty.
+    /// Whether the text is valid in a request line or a header: printable, one line, not empty.
     static func isLine(_ text: String) -> Bool {
         !text.isEmpty && text.utf8.allSatisfy { $0 >= 0x20 && $0 != 0x7F }
     }

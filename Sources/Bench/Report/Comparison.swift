@@ -67,7 +67,7 @@ struct Comparison {
     }
 }
 
-/// Files of the kernel and results: small, read whole.
+/// Reads small files in one piece: kernel files and results.
 enum SmallFile {
     static func read(_ path: String, bytesMax: Int = 64 * 1024) -> [UInt8]? {
         let fd = unsafe open(path, O_RDONLY | O_CLOEXEC)

@@ -1,8 +1,8 @@
-/// How counts become a report, and when they are not to be believed.
+/// Turns counters into a report, and warns when the figures are unreliable.
 extension Report {
-    /// A generator's thread that is this busy may have been what held the rate down.
+    /// A generator thread that is this busy may have been the bottleneck.
     static let busyShareMax = 0.9
-    /// Lateness of its own that a figure can bear: below it the scheduler of any machine is seen.
+    /// The tolerated lateness of the generator. Smaller delays are scheduler noise on any machine.
     private static let latenessNsMax: UInt64 = 1_000_000
     private static let latenessShareMax = 0.2
     private static let strangersShareMax = 0.1
@@ -101,7 +101,7 @@ extension Report {
         addStrangers(watch)
     }
 
-    /// Was it the generator that held the figures down?
+    /// Checks whether the generator itself was the bottleneck.
     mutating func judge(busiest: Double, figures: borrowing ThreadFigures, isOpen: Bool) {
         if busiest > Self.busyShareMax {
             var text =

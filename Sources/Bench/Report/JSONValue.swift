@@ -66,7 +66,7 @@ indirect enum JSONValue: Equatable {
 
     // MARK: Reading
 
-    /// Results nest three deep; a file that nests deeper is none of ours.
+    /// Results nest three deep; a file that nests deeper is not a result file.
     private static let depthMax = 32
 
     /// The value, or nil when the text is not JSON from end to end.

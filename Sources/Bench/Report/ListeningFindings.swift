@@ -1,4 +1,4 @@
-/// What listeners found, as a report.
+/// Adds the listeners' figures to a report.
 extension Report {
     private static let readDelayNsMax: UInt64 = 1_000_000
     private static let readDelayShareMax = 0.2
@@ -100,7 +100,8 @@ extension Report {
         }
     }
 
-    /// What the streams cost the server, from before the first to after the last.
+    /// Adds the server's cost per stream, from its usage before the first and after the last was
+    /// opened.
     mutating func add(held: ServerFigures, before: ServerFigures, listeners: UInt64) {
         guard listeners > 0 else { return }
         let parts: [(String, UInt64?, UInt64?, String)] = [
@@ -130,8 +131,8 @@ extension Report {
         }
     }
 
-    /// What opening them left for the moment: a crowd that comes at once takes memory that is not
-    /// needed once they idle.
+    /// Adds the memory per stream right after opening. A burst of connections takes memory that is
+    /// not needed once they idle.
     mutating func add(opened: ServerFigures, before: ServerFigures, listeners: UInt64) {
         addShare(
             "server.opening_a_stream", opened.ownMemory, before.ownMemory, listeners,

@@ -41,7 +41,7 @@ struct Report {
         let name: String
         let value: Double
         let unit: Unit
-        /// What it is, for the table.
+        /// The description that the table shows.
         let says: String
     }
 
@@ -52,7 +52,7 @@ struct Report {
     var conditions: [String] = []
     var figures: [Figure] = []
     var latencies: [Latency] = []
-    /// What must be known before the figures are believed. Empty when nothing speaks against them.
+    /// Warnings about the reliability of the figures. Empty if there are none.
     var cautions: [String] = []
 
     mutating func add(

@@ -23,7 +23,7 @@ extension Report {
     }
 }
 
-/// Text in columns, and numbers with as many digits as they have meaning.
+/// Formats text in columns, and numbers with only their significant digits.
 enum Cells {
     static func left(_ text: String, _ width: Int) -> String {
         text + String(repeating: " ", count: max(width - text.count, 1))

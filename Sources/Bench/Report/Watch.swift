@@ -3,8 +3,8 @@ import Glibc
 import Machine
 import Synchronization
 
-/// The main thread while others measure: it shows how far they are, and looks at the server when
-/// the measured time begins and ends.
+/// Runs on the main thread during a measurement. Shows progress, and samples the server's usage
+/// when the measured period begins and ends.
 struct Watch {
     private(set) var first = ServerFigures()
     private(set) var last = ServerFigures()
@@ -95,7 +95,8 @@ struct Watch {
     }
 }
 
-/// Control-C ends the measuring, and what there is is reported. The second one ends the process.
+/// The first Control-C ends the measurement and reports the results so far. The second ends the
+/// process.
 enum Interrupt {
     private static let flag = Atomic<Bool>(false)
 

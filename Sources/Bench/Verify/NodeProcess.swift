@@ -2,7 +2,7 @@ import CMachine
 import Glibc
 import Machine
 
-/// A node that this program starts itself, with a directory and a port of its own, and ends.
+/// A node that this program starts and stops, with its own directory and port.
 struct NodeProcess {
     private(set) var pid: pid_t = 0
     let peer: Peer
@@ -18,7 +18,8 @@ struct NodeProcess {
     /// The node promises to be gone within 10 s of SIGTERM.
     private static let endSecondsMax: UInt64 = 15
 
-    /// `launcher` is given the node's command line and becomes the node, within limits or pinned.
+    /// `launcher` receives the node's command line and execs it, for example with limits or CPU
+    /// pinning.
     init(needletail: String, launcher: String?, directory: String, adminSecret: String)
         throws(RunError)
     {
@@ -47,7 +48,7 @@ struct NodeProcess {
         environment = inherited + ["ADMIN_PASSWORD=\(adminSecret)"]
     }
 
-    /// A port that is free now: it is bound, looked at and let go.
+    /// Finds a free port: binds port 0, reads the assigned port and closes the socket.
     private static func freePort() throws(RunError) -> UInt16 {
         do throws(SystemError) {
             let address = try SocketAddress.resolve(host: "127.0.0.1", port: 0)
@@ -58,7 +59,7 @@ struct NodeProcess {
         }
     }
 
-    /// Starts it and returns how long it took until it was ready, in milliseconds.
+    /// Starts the node and returns how long it took until it was ready, in milliseconds.
     mutating func start() throws(RunError) -> Double {
         let beganNs = Clock.monotonicNs()
         try spawn()
@@ -105,7 +106,7 @@ struct NodeProcess {
         }
     }
 
-    /// Ends it as an operator does, and waits for that.
+    /// Stops the node with SIGTERM, as an operator does, and waits for it to exit.
     mutating func stop() {
         guard pid > 0 else { return }
         kill(pid, SIGTERM)
@@ -127,7 +128,8 @@ struct NodeProcess {
         return lines.last.map(String.init) ?? "it said nothing"
     }
 
-    /// What its files hold of the disk: their lengths or what is allocated, whichever is more.
+    /// The disk usage of the node's files: their lengths or their allocated space, whichever is
+    /// more.
     var diskBytes: Double {
         max(
             Self.size(directory + "/data", allocated: false),
@@ -150,7 +152,7 @@ struct NodeProcess {
         return sum
     }
 
-    /// Removes a folder with what is in it. Only one that this program made is ever given here.
+    /// Removes a folder recursively. Callers pass only folders that this program created.
     static func remove(_ path: String) {
         guard let names = names(in: path) else {
             _ = unsafe unlink(path)
@@ -160,7 +162,7 @@ struct NodeProcess {
         _ = unsafe rmdir(path)
     }
 
-    /// nil: it is no folder, or a link to one.
+    /// nil if the path is not a folder, or is a symbolic link.
     private static func names(in path: String) -> [String]? {
         let fd = unsafe open(path, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC)
         guard fd >= 0, let folder = unsafe fdopendir(fd) else { return nil }

@@ -1,16 +1,15 @@
-/// What is promised of a node, one figure each: what the systems it replaces promised, and what
-/// this one does.
+/// One performance promise: the figure that the replaced systems promised, and Needletail's own.
 struct Promise: Sendable {
     enum Unit: Sendable { case bytes, ms }
 
     let name: String
     let says: String
-    /// In the unit; nil where nobody promised it before.
+    /// The figure of the replaced systems, in `unit`; nil if they promised none.
     let promised: Double?
     let ours: Double
     let unit: Unit
 
-    /// The records of the canonical workload, in thousands, that memory and disk are promised for.
+    /// The number of records in the canonical workload. The memory and disk promises refer to it.
     static let records = 100_000
 
     static let table: [Promise] = [
@@ -38,7 +37,7 @@ struct Promise: Sendable {
     ]
 }
 
-/// What was found, promise by promise.
+/// The measured result for each promise.
 struct Verdicts {
     struct Line {
         let promise: Promise
@@ -46,7 +45,7 @@ struct Verdicts {
         let measured: Double?
         let remark: String
 
-        /// A figure that was reached by leaving something out was not reached.
+        /// False if part of the workload was lost or skipped. The promise then counts as not kept.
         let isWhole: Bool
 
         var holds: Bool {

@@ -1,8 +1,8 @@
 import Glibc
 import Machine
 
-/// `verify`: the canonical workload against a node that it starts itself, each promise held
-/// against what was measured.
+/// `verify`: starts a node, runs the canonical workload, and compares each promise with the
+/// measurement.
 struct VerifyRun {
     let settings: Settings
 
@@ -42,7 +42,7 @@ struct VerifyRun {
                     Verdicts.Line(
                         promise: promise, measured: nil, remark: why.map(String.init) ?? "",
                         isWhole: false))
-                // What follows needs a node all the same.
+                // The remaining checks still need a running node.
                 if kill(node.pid, 0) != 0 || node.pid == 0 { _ = try node.start() }
             }
         }
@@ -72,7 +72,7 @@ struct VerifyRun {
         return String(decoding: bytes, as: UTF8.self)
     }
 
-    /// Beside this program, unless it was said where.
+    /// The server's executable: next to this program, unless `--needletail` gives a path.
     private func needletail() throws(RunError) -> String {
         if let path = settings.needletail { return path }
         var link = [CChar](repeating: 0, count: 4096)
@@ -149,7 +149,7 @@ struct VerifyRun {
         }
     }
 
-    /// The node is drained to look at what it leaves, and started again.
+    /// Drains the node, measures its files, and starts it again.
     private func disk(
         _ promise: Promise, _ node: inout NodeProcess, secret: String
     ) throws(RunError) -> Verdicts.Line {
@@ -157,7 +157,7 @@ struct VerifyRun {
             user: "admin", secret: secret, peer: node.peer, host: node.host)
         var status = 0
         let deadlineNs = Clock.monotonicNs() + Self.snapshotNsMax
-        // One may be under way, as the log has grown: 409 then, or no answer in time.
+        // The log has grown, so a snapshot may be running. The request then gets 409 or times out.
         repeat {
             do throws(SystemError) {
                 status = try Exchange.run(
@@ -264,7 +264,8 @@ struct VerifyRun {
     private func line(
         _ promise: Promise, _ report: Report, _ ns: UInt64?, _ fault: String?
     ) -> Verdicts.Line {
-        // What disturbed the generator makes a figure worse, so it is no excuse but an explanation.
+        // A disturbed generator makes a figure worse. The note explains that, but does not change
+        // the verdict.
         let remark = [fault, report.cautions.first.map { "note: \($0)" }].compactMap { $0 }
         return Verdicts.Line(
             promise: promise, measured: ns.map { Double($0) / 1e6 },

@@ -1,7 +1,7 @@
-/// What stands between a stream and its reader, and the line that cures it.
+/// A problem between a stream and its reader, and the configuration line that fixes it.
 struct Finding: Equatable {
     var what: String
-    /// For each program that may be in the way: what to write into its configuration.
+    /// The configuration to add, for each proxy that may cause the problem.
     var cures: [Cure] = []
 
     struct Cure: Equatable {
@@ -10,7 +10,7 @@ struct Finding: Equatable {
     }
 }
 
-/// A program in front of the node, told by the fields it leaves.
+/// A proxy in front of the node, recognised by the headers that it adds.
 enum Middleman: String, CaseIterable {
     case nginx
     case caddy = "Caddy"
@@ -32,9 +32,9 @@ enum Middleman: String, CaseIterable {
 }
 
 enum Diagnosis {
-    /// The node begins a stream with a line of its own, at once.
+    /// The node sends the first line of a stream immediately.
     private static let firstBytesMs = 1500
-    /// It sends a sign of life every 15 seconds; some grace for the way.
+    /// The node sends a heartbeat every 15 seconds. The rest allows for network delay.
     private static let silenceMs = 20_000
 
     static func findings(_ seen: Observation) -> [Finding] {
@@ -137,7 +137,7 @@ enum Diagnosis {
             })
     }
 
-    /// Those of the programs that were seen, or of all where none shows itself.
+    /// The fixes for the detected proxies, or for all proxies if none was detected.
     private static func cures(
         _ seen: Observation, _ line: (Middleman) -> String?
     ) -> [Finding.Cure] {

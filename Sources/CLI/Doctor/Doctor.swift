@@ -1,7 +1,7 @@
 import Glibc
 
-/// `doctor URL`: opens a stream of live updates through whatever stands between, watches it, and says what is in
-/// its way.
+/// `doctor URL`: opens a stream of live updates through any proxies, watches it, and reports
+/// problems.
 enum Doctor {
     static let usage = """
         needletail-cli doctor [--seconds N] [--insecure] https://my.site/TABLE/subscribe/KEY
@@ -10,10 +10,10 @@ enum Doctor {
         it, with the line that cures it for nginx, Caddy, Cloudflare and AWS.
 
         """
-    /// Longer than a minute, after which many proxies end what seems idle.
+    /// Longer than a minute, after which many proxies close connections that seem idle.
     private static let watchedS = 70
 
-    /// The exit status: 0 when nothing is in the way.
+    /// Returns the exit status: 0 if no problem was found.
     static func run(_ words: [String]) -> Int32 {
         var seconds = watchedS
         var checksNames = true
@@ -59,7 +59,7 @@ enum Doctor {
             return .failure(LinkFailure(why))
         }
         let startMs = nowMs()
-        // Compression is offered, as browsers do: a stream must not be compressed all the same.
+        // Offer compression, as browsers do. The stream must still arrive uncompressed.
         let request =
             "GET \(address.target) HTTP/1.1\r\nHost: \(address.authority)\r\n"
             + "Accept: text/event-stream\r\nAccept-Encoding: gzip, br, zstd\r\n"
@@ -81,7 +81,7 @@ enum Doctor {
                 guard observer.take(bytes, atMs: atMs) else {
                     return .failure(LinkFailure("the reply is not HTTP/1.1"))
                 }
-                // A reply that is no stream has said all with its head.
+                // If the reply is not a stream, its head is enough for the diagnosis.
                 let status = observer.observation.status
                 if status != 0, status != 200 || observer.observation.hasLength {
                     return .success(observer.observation)

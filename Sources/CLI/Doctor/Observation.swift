@@ -1,7 +1,7 @@
 /// What a stream of live updates looked like from outside: its head, and when bytes came.
 struct Observation: Equatable {
     enum End: Equatable {
-        /// The time was over, and the stream went on.
+        /// The stream was still open when the observation ended.
         case stillOpen
         case ended(atMs: Int)
         case broken(atMs: Int, why: String)
@@ -15,7 +15,7 @@ struct Observation: Equatable {
     /// When bytes of the body came, counted from the request.
     var arrivalsMs: [Int] = []
     var end = End.stillOpen
-    /// The node has said that it goes away.
+    /// The node has sent a `bye` event.
     var saidBye = false
     /// How long the stream was watched.
     var watchedMs = 0
@@ -24,17 +24,17 @@ struct Observation: Equatable {
     var hasLength: Bool { fields["content-length"] != nil }
 }
 
-/// Takes the bytes of a reply as they arrive, and notes what matters.
+/// Builds an `Observation` from the bytes of a reply as they arrive.
 struct ReplyObserver {
     private(set) var observation = Observation()
     private var head: [UInt8] = []
     private var hasHead = false
     private var tail = ""
 
-    /// More is no head that a server sends.
+    /// No real server sends a longer head.
     private static let headBytesMax = 65_536
 
-    /// False: this is no reply of HTTP.
+    /// False: the bytes are not an HTTP reply.
     mutating func take(_ bytes: [UInt8], atMs: Int) -> Bool {
         observation.watchedMs = atMs
         guard !hasHead else {
@@ -79,7 +79,7 @@ struct ReplyObserver {
 
     private mutating func takeBody(_ bytes: ArraySlice<UInt8>, atMs: Int) {
         observation.arrivalsMs.append(atMs)
-        // The words may come in two pieces.
+        // `event: bye` may be split over two reads.
         tail = String((tail + String(decoding: bytes, as: UTF8.self)).suffix(64 + bytes.count))
         if tail.contains("event: bye") { observation.saidBye = true }
         tail = String(tail.suffix(16))

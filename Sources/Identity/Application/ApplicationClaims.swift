@@ -1,21 +1,21 @@
-/// What counts of a token that somebody else made: an application's own backend, or the service that
-/// its users log in to. Every other claim is ignored (RFC 7519 section 4).
+/// The claims we use from a token issued by an application's backend or its login service. Every
+/// other claim is ignored (RFC 7519 section 4).
 public struct ApplicationClaims: Equatable, Sendable {
-    /// Who made the token; empty where it does not say.
+    /// The token's issuer; empty if the claim is absent.
     public let issuer: [UInt8]
     public let subject: [UInt8]
     public let expiresAtS: UInt64
     public let notBeforeS: UInt64
     public let audiences: [[UInt8]]
-    /// The token says `"needletail":"admin"`. That counts only where our own secret has signed it.
+    /// The token has `"needletail":"admin"`. This counts only if our own secret signed the token.
     public internal(set) var isAdmin: Bool
-    /// The topics it opens or narrows to; nil where it has no lists. If it has one list, the other
-    /// counts as empty.
+    /// The topics that the token grants or is restricted to; nil if it has no lists. If it has only
+    /// one list, the other counts as empty.
     public let read: TopicList?
     public let write: TopicList?
 
-    /// nil where a claim that counts is missing or is not what it has to be: then the whole token is
-    /// refused, for part of it might say what it must not do.
+    /// Returns nil if a claim that we use is missing or malformed. The whole token is then refused,
+    /// because that claim might have restricted it.
     init?(_ payload: [UInt8]) {
         guard let object = JSONObject(payload), let subject = object.text("sub"), !subject.isEmpty,
             let expiresAtS = object.seconds("exp")
@@ -48,8 +48,8 @@ public struct ApplicationClaims: Equatable, Sendable {
         write = lists.write
     }
 
-    /// Names the principal for ever, on every node: 128 bits of a hash over issuer and subject. The
-    /// length in front keeps the two apart, whatever they contain.
+    /// The principal's permanent identifier, equal on every node: 128 bits of a hash of issuer and
+    /// subject. A length prefix keeps the two fields unambiguous.
     public var identifier: Identifier {
         var text = Array("application ".utf8)
         text.append(decimal: UInt64(issuer.count))
@@ -66,8 +66,8 @@ public struct ApplicationClaims: Equatable, Sendable {
 
     public static let nameBytesMax = 200
 
-    /// `app:` and the subject, as records, logs and folders show the principal. All but letters,
-    /// digits and `._@|-` is percent-encoded; a long one is cut, between two characters.
+    /// `app:` and the subject: the principal's name in records, logs and folders. Everything but
+    /// letters, digits and `._@|-` is percent-encoded. A long name is cut between two characters.
     public var name: [UInt8] {
         var output = Array("app:".utf8)
         for byte in subject {
@@ -103,8 +103,8 @@ private struct TopicLists {
         fillUp()
     }
 
-    /// `authorization_details` as Mercure 1.0 has them: rows of `actions` and `topics`, of which only
-    /// those of its own type count. One that can't be read refuses the token, as its page asks.
+    /// Reads `authorization_details` as in Mercure 1.0: rows of `actions` and `topics`. Only rows
+    /// of Mercure's type count. A malformed row invalidates the token, as Mercure requires.
     mutating func add(details: [UInt8]) -> Bool {
         guard let rows = JSONObject.array(details) else { return false }
         for row in rows {
@@ -123,7 +123,7 @@ private struct TopicLists {
                 var list = (reads ? read : write) ?? TopicList()
                 for topic in topics {
                     guard let matcher = JSONObject(topic), let text = matcher.text("match"),
-                        // Patterns of URLs name no topic of ours.
+                        // URL patterns do not apply to our topics.
                         matcher["match_type"].map(JSONObject.string) ?? Array("exact".utf8)
                             == Array("exact".utf8),
                         list.add(unsafe text.span.bytes)
@@ -143,7 +143,7 @@ private struct TopicLists {
         }
     }
 
-    /// `.some(nil)`: there is no such member. nil: it is no list of topics.
+    /// Returns `.some(nil)` if the member is absent, and nil if it is not a list of topics.
     private static func list(_ value: [UInt8]?) -> TopicList?? {
         guard let value else { return .some(nil) }
         guard let elements = JSONObject.array(value) else { return nil }

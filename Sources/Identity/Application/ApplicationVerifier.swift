@@ -5,22 +5,22 @@ public enum ApplicationVerdict: Equatable, Sendable {
     case unknownKey
 }
 
-/// Decides whether a token that an application or its login service made is to be believed.
+/// Verifies tokens issued by an application or its login service.
 ///
-/// HS256 is for a backend that knows our signing secret; with it a backend signs tokens for its users in
-/// three lines. The other algorithms are for public keys from `--token-keys`. Each algorithm has keys
-/// of its own, so a public key is never taken for a secret.
+/// HS256 is for a backend that knows our signing secret and can then sign tokens in three lines.
+/// The other algorithms use public keys from `--token-keys`. Each algorithm has its own keys, so a
+/// public key is never used as an HMAC secret.
 public struct ApplicationVerifier: ~Copyable {
-    /// Login services put roles and groups into their tokens. A head has room for no more.
+    /// Login services put roles and groups into their tokens. A request head has no room for more.
     public static let tokenBytesMax = 8192
 
-    /// Anybody can send a header, which is read before the signature is checked. Those of login services
-    /// have two to five members.
+    /// The header is untrusted, because it is parsed before the signature is checked. Headers from
+    /// login services have two to five members.
     static let headerBytesMax = 1024
     static let headerMembersMax = 16
 
-    /// What is asked of a token besides the signature. One that our own secret has signed may leave either
-    /// out, as those of `needletail token` do.
+    /// The issuer and audience that a token must have. A token signed with our own secret may omit
+    /// either, as tokens from `needletail token` do.
     public struct Expectations: Sendable {
         public var issuer: [UInt8]?
         public var audience: [UInt8]?
@@ -37,8 +37,8 @@ public struct ApplicationVerifier: ~Copyable {
     /// Replaced when the keys are read again.
     public var keys: PublicKeys?
 
-    /// nil where a secret is shorter than `Token.keyBytesMin`. `formerSecret` is accepted beside the
-    /// new one while people change over.
+    /// nil if a secret is shorter than `Token.keyBytesMin`. `formerSecret` is also accepted, to
+    /// allow rotation.
     public init?(
         secret: RawSpan, formerSecret: [UInt8]? = nil, keys: PublicKeys? = nil,
         expectations: Expectations = Expectations()
@@ -56,7 +56,7 @@ public struct ApplicationVerifier: ~Copyable {
         self.expectations = expectations
     }
 
-    /// Whether a token says that a public key has signed it.
+    /// Whether the token's header names a public-key algorithm.
     public static func namesPublicKey(_ token: RawSpan) -> Bool {
         guard token.byteCount <= tokenBytesMax, let parts = TokenVerifier.Parts(token),
             let header = header(of: token, parts)
@@ -65,7 +65,7 @@ public struct ApplicationVerifier: ~Copyable {
         return TokenAlgorithm.allCases.contains { $0 != .hs256 && $0.isNamed(name) }
     }
 
-    /// The part of `verify` that takes long: whether one of the keys has signed a token. For a worker.
+    /// Checks the signature against the keys. This slow part of `verify` is meant for a worker.
     public static func isSigned(_ token: RawSpan, by keys: PublicKeys) -> Bool {
         guard token.byteCount <= tokenBytesMax, let parts = TokenVerifier.Parts(token),
             let header = header(of: token, parts), let name = header.text("alg"),
@@ -84,16 +84,16 @@ public struct ApplicationVerifier: ~Copyable {
         return JSONObject(text, membersMax: headerMembersMax)
     }
 
-    /// Checks the signature first: a stranger reaches little code. With a public key that takes tens of
-    /// microseconds and allocates, so callers remember the verdict. `isSigned`: what `isSigned(_:by:)` has
-    /// found with the same keys.
+    /// Checks the signature first, so that a forged token reaches little code. A public-key check
+    /// takes tens of microseconds and allocates, so callers cache the verdict. `isSigned` is an
+    /// earlier result of `isSigned(_:by:)` for the same keys.
     public func verify(
         _ token: RawSpan, nowS: UInt64, isSigned: Bool? = nil
     ) -> ApplicationVerdict {
         guard token.byteCount <= Self.tokenBytesMax else { return .refused(.tooLong) }
         guard let parts = TokenVerifier.Parts(token), let header = Self.header(of: token, parts)
         else { return .refused(.malformed) }
-        // RFC 7515 section 4.1.11: what a `crit` names must be understood, and we know no extension.
+        // RFC 7515 section 4.1.11: `crit` lists mandatory extensions, and we support none.
         guard !header.has("crit"), let name = header.text("alg"),
             let algorithm = TokenAlgorithm.allCases.first(where: { $0.isNamed(name) })
         else { return .refused(.unsupportedHeader) }
@@ -121,7 +121,7 @@ public struct ApplicationVerifier: ~Copyable {
         guard let payload = Self.decoded(token, parts.payload),
             var claims = ApplicationClaims(payload)
         else { return .refused(.wrongClaims) }
-        // What we issue ourselves is read by `TokenVerifier`, strictly; it is no application's token.
+        // Our own tokens must pass the stricter `TokenVerifier`, so they are refused here.
         guard claims.issuer != Array("\(Token.issuer)".utf8) else { return .refused(.wrongClaims) }
         let isSecretOurs = algorithm == .hs256
         if !isSecretOurs { claims.isAdmin = false }

@@ -1,15 +1,15 @@
 internal import Wire
 
-/// A small JSON object that somebody else wrote, such as a token's claims: its members, found by name.
+/// Looks up members by name in a small external JSON object, such as a token's claims.
 ///
-/// Nothing here is on the path of a request: what a token says is read once, and remembered.
+/// This is not on the hot path: a token is parsed once and the result is cached.
 struct JSONObject {
     private let bytes: [UInt8]
     private var members: [(name: [UInt8], value: Range<Int>)] = []
 
-    /// nil where it is no object, or where two members have one name: readers would disagree on which
-    /// of them counts (RFC 7519 section 4). Each name is compared with all before it, so a stranger's
-    /// object needs a bound.
+    /// nil if the text is not an object or repeats a name, because parsers disagree on which
+    /// duplicate counts (RFC 7519 section 4). The duplicate check is quadratic, so set `membersMax`
+    /// for untrusted input.
     init?(_ bytes: [UInt8], membersMax: Int = .max) {
         self.bytes = bytes
         var found: [(name: [UInt8], value: Range<Int>)] = []
@@ -43,10 +43,10 @@ struct JSONObject {
 
     func has(_ name: String) -> Bool { self[name] != nil }
 
-    /// What a member that is a string stands for.
+    /// The decoded value of a string member.
     func text(_ name: String) -> [UInt8]? { self[name].flatMap(Self.string) }
 
-    /// Bytes in URL-safe base64, as key sets write numbers.
+    /// Decodes a member from URL-safe base64, which key sets use for numbers.
     func number(_ name: String) -> [UInt8]? {
         guard let text = text(name) else { return nil }
         var output = [UInt8](repeating: 0, count: text.count)
@@ -57,8 +57,8 @@ struct JSONObject {
         return Array(output.prefix(count))
     }
 
-    /// Seconds since 1970; a fraction is cut off (RFC 7519 section 2 allows one). nil: it is no such
-    /// number.
+    /// Seconds since 1970, without the fraction that RFC 7519 section 2 allows. nil if the member
+    /// is not such a number.
     func seconds(_ name: String) -> UInt64? {
         guard let value = self[name] else { return nil }
         let whole = value.prefix { $0 != UInt8(ascii: ".") }
@@ -85,7 +85,7 @@ struct JSONObject {
         }
     }
 
-    /// What a JSON string stands for.
+    /// Decodes a JSON string.
     static func string(_ value: [UInt8]) -> [UInt8]? {
         unsafe value.withUnsafeBytes { unsafe decoded($0, 0..<value.count) }
     }

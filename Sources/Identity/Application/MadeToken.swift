@@ -1,11 +1,11 @@
 internal import Wire
 
 extension ApplicationClaims {
-    /// A token as an application's backend makes one, for the command line.
+    /// The claims of an application token that the command line creates.
     public struct Made: Sendable {
         public var subject: [UInt8]
         public var expiresAtS: UInt64
-        /// nil, both: the token has no lists of topics.
+        /// If `read` and `write` are both nil, the token has no topic lists.
         public var read: [[UInt8]]?
         public var write: [[UInt8]]?
         public var isAdmin: Bool

@@ -1,5 +1,5 @@
-/// Public keys from the numbers of a JSON Web Key, in the form that OpenSSL reads: SubjectPublicKeyInfo
-/// (RFC 5280 section 4.1), which PEM files hold too.
+/// Public keys from the numbers of a JSON Web Key, in the form that OpenSSL reads:
+/// SubjectPublicKeyInfo (RFC 5280 section 4.1), which PEM files hold too.
 enum PublicKeyDER {
     /// RFC 8017 appendix A.1.1.
     static func rsa(modulus: [UInt8], exponent: [UInt8]) -> [UInt8] {
@@ -31,7 +31,7 @@ enum PublicKeyDER {
 
     private static func bits(_ content: [UInt8]) -> [UInt8] { element(0x03, [0] + content) }
 
-    /// Whole numbers have no needless zeros in front, and one where the first bit would mean a minus.
+    /// A DER integer has no leading zeros, except one if the top bit would make it negative.
     private static func integer(_ bytes: [UInt8]) -> [UInt8] {
         let digits = Array(bytes.drop { $0 == 0 })
         return element(0x02, (digits.first ?? 0x80) >= 0x80 ? [0] + digits : digits)

@@ -32,7 +32,7 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
         let key: OpaquePointer
     }
 
-    /// Why a file of keys is of no use, in words for the operator.
+    /// Why a key file is unusable, as a message for the operator.
     public struct Fault: Error, Equatable {
         public let reason: String
     }
@@ -45,13 +45,13 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
 
     public var count: Int { keys.count }
 
-    /// Whether a token's `kid` names none of these keys, which then may be older than the token. A PEM
-    /// file names none of its keys, so it can't tell.
+    /// Whether no key has this `kid`, which may mean that the keys are out of date. Always false
+    /// for a PEM file, whose keys have no names.
     func lacks(_ name: [UInt8]) -> Bool {
         keys.allSatisfy { $0.name != nil && $0.name != name }
     }
 
-    /// Whether none of these keys is missing among others.
+    /// Whether `others` contains all of these keys.
     public func areAll(in others: PublicKeys) -> Bool {
         keys.allSatisfy { key in
             others.keys.contains { other in
@@ -61,7 +61,7 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
         }
     }
 
-    /// Reads what a file holds: PEM by its dashes, else a key set.
+    /// Parses a key file: as PEM if it begins with dashes, otherwise as a key set.
     public static func parse(_ file: [UInt8]) throws(Fault) -> PublicKeys {
         let text = file.drop { $0 == 0x20 || $0 == 0x0a || $0 == 0x0d || $0 == 0x09 }
         let keys = PublicKeys()
@@ -111,8 +111,8 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
         }
     }
 
-    /// A token has the two numbers of an ECDSA signature side by side, 32 bytes each (RFC 7518 section
-    /// 3.4); OpenSSL wants them as DER.
+    /// A token has the two numbers of an ECDSA signature side by side, 32 bytes each (RFC 7518
+    /// section 3.4); OpenSSL wants them as DER.
     private static func der(ofPair pair: [UInt8]) -> [UInt8]? {
         guard pair.count == 64, let signature = unsafe ECDSA_SIG_new() else { return nil }
         defer { unsafe ECDSA_SIG_free(signature) }
@@ -179,7 +179,7 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
     private func addSet(_ text: [UInt8]) throws(Fault) {
         startCryptography()
         guard let set = JSONObject(text) else { throw Fault(reason: "is neither PEM nor JSON") }
-        // One key alone is a set of one.
+        // A single key is treated as a set with one key.
         guard let list = set["keys"] else {
             if let key = Self.key(set) { keys.append(key) }
             return
@@ -188,7 +188,7 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
             throw Fault(reason: "has a member \"keys\" that is no array")
         }
         for element in elements.prefix(Self.keysMax) {
-            // Providers publish keys for encryption and of other kinds beside; they are passed over.
+            // Providers also publish encryption keys and other kinds. They are skipped.
             guard let object = JSONObject(element), let key = Self.key(object) else { continue }
             keys.append(key)
         }

@@ -1,5 +1,5 @@
-/// The topics that a token or an API key names: `table/key`, or the beginning of one with `*` behind
-/// it. Which keys those are is decided where keys are, in the keyspace's `Grants`.
+/// The topics of a token or an API key: `table/key`, or a prefix followed by `*`. The keyspace's
+/// `Grants` decides which keys they match.
 public struct TopicList: Equatable, Sendable {
     /// A token is sent with each request, so its lists are short by nature.
     public static let topicsMax = 64

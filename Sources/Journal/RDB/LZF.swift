@@ -4,8 +4,8 @@
 /// they are. `LLLOOOOO` and a byte of eight more bits O repeat L + 2 bytes from O + 1 bytes back;
 /// with L = 7 a further byte, before the last, is added to it.
 enum LZF {
-    /// No three bytes of input can make more than this: a claim beyond it is damage, and is
-    /// seen before memory is taken for it.
+    /// The maximum expansion ratio. A larger declared size is damage, and is rejected before memory
+    /// is allocated.
     static let expansionMax = 88
 
     private static let literalMax = 32
@@ -49,7 +49,7 @@ enum LZF {
             var source = to - (control & 31) << 8 - Int(input[from]) - 1
             from += 1
             guard source >= 0, to + length <= output.count else { return false }
-            // What is repeated may overlap what it makes: one byte at a time, forwards.
+            // Source and destination may overlap, so copy forwards one byte at a time.
             for _ in 0..<length {
                 output[to] = output[source]
                 to += 1
@@ -59,10 +59,10 @@ enum LZF {
         return to == output.count
     }
 
-    /// Not worth trying below this, as Redis has it: a header costs more than is won.
+    /// As in Redis, shorter strings are not compressed: the header would cost more than is saved.
     static let bytesMin = 20
 
-    /// The bytes in a shorter form, or nil where they have none.
+    /// Compresses the bytes. Returns nil if that does not make them shorter.
     static func pack(_ bytes: [UInt8]) -> [UInt8]? {
         guard bytes.count > bytesMin else { return nil }
         var packed: [UInt8] = []

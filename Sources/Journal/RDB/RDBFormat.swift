@@ -1,10 +1,10 @@
-/// One key of an RDB file, as far as this store has a place for it.
+/// One key of an RDB file, with the parts that this store supports.
 public struct RDBEntry: Equatable, Sendable {
-    /// The number of the Redis database it stands in.
+    /// The number of the key's Redis database.
     public var database: UInt64
     public var key: [UInt8]
     public var value: RDBValue
-    /// When it ends, in milliseconds since 1970; nil is never.
+    /// When the key expires, in milliseconds since 1970; nil is never.
     public var expiresAtMs: Int64?
 
     public init(database: UInt64, key: [UInt8], value: RDBValue, expiresAtMs: Int64? = nil) {
@@ -19,12 +19,14 @@ public enum RDBValue: Equatable, Sendable {
     case string([UInt8])
     case list([[UInt8]])
     case set([[UInt8]])
-    /// Each field, and behind it its value. If any field expires, `endsMs` has the time for each; 0 is never.
+    /// Fields and values alternate. If any field expires, `endsMs` has the time for each; 0 is
+    /// never.
     case hash([[UInt8]], endsMs: [Int64] = [])
     case sortedSet([RDBScored])
 }
 
-/// Whose form is written. The two differ in hashes whose fields expire, and neither reads the other's.
+/// Which server's format to write. The two differ in hashes whose fields expire, and neither reads
+/// the other's.
 public enum RDBDialect: Sendable { case redis, valkey }
 
 /// A member of a sorted set.
@@ -38,7 +40,7 @@ public struct RDBScored: Equatable, Sendable {
     }
 }
 
-/// Why a file cannot be read on: one clause, and the byte where it became certain.
+/// Why reading cannot continue: a short reason, and the offset where the damage was detected.
 public struct RDBDamage: Error, Equatable, Sendable, CustomStringConvertible {
     public var offset: UInt64
     public var what: String
@@ -51,10 +53,10 @@ public struct RDBDamage: Error, Equatable, Sendable, CustomStringConvertible {
     public var description: String { "byte \(offset): \(what)" }
 }
 
-/// What a reader holds at most. What is longer is passed over and counted: a file of another
-/// server may well have it.
+/// Size limits of a reader. Longer keys and values are skipped and counted, since another server's
+/// file may well contain them.
 public struct RDBLimits: Sendable {
-    /// A string, or all elements of a list together with what they cost to hold.
+    /// The limit for a string, or for all elements of a list including their overhead.
     public var valueBytesMax: Int
     public var keyBytesMax: Int
 
@@ -63,13 +65,13 @@ public struct RDBLimits: Sendable {
         self.keyBytesMax = keyBytesMax
     }
 
-    /// A list of a million empty strings is not nothing.
+    /// The overhead counted per element, since even empty strings take memory.
     static let elementCostBytes = 8
     /// All libraries of functions together.
     public static let librariesBytesMax = 16 << 20
 }
 
-/// What a reader met so far.
+/// Counts of the items read so far.
 public struct RDBTotals: Equatable, Sendable {
     public var strings = 0
     public var lists = 0
@@ -77,16 +79,16 @@ public struct RDBTotals: Equatable, Sendable {
     public var hashes = 0
     public var sortedSets = 0
     public var functions = 0
-    /// Passed over because this store has no such type.
+    /// Skipped because this store has no such type.
     public var otherHashes = 0
     public var streams = 0
     public var modules = 0
-    /// Passed over because they are longer than the limits.
+    /// Skipped because they are longer than the limits.
     public var longValues = 0
     public var longKeys = 0
-    /// Passed over because their key is the empty string, which no key of ours can be.
+    /// Skipped because their key is empty, which this store does not allow.
     public var emptyKeys = 0
-    /// Passed over as Redis does: a list, a set or a hash without elements does not exist.
+    /// Skipped, as in Redis: a list, a set or a hash without elements does not exist.
     public var emptyLists = 0
 
     public init() {}
@@ -106,7 +108,7 @@ public struct RDBTotals: Equatable, Sendable {
         ]
     }
 
-    /// What was passed over, as in `2 sets, 1 stream`; nil when nothing was.
+    /// A summary of the skipped items, such as `2 sets, 1 stream`; nil if there are none.
     public var warning: String? {
         let parts = passed.filter { $0.count > 0 }.map { count, one, many in
             "\(count) \(count == 1 ? one : many)"
@@ -119,10 +121,10 @@ public struct RDBTotals: Equatable, Sendable {
 enum RDBFormat {
     static let magic = Array("REDIS".utf8)
     static let valkeyMagic = Array("VALKEY".utf8)
-    /// Valkey counts on its own from version 9 of the server on, which writes 80. What 81 adds is a type
-    /// that is refused where it is met.
+    /// Valkey has its own format versions since Valkey 9, which writes 80. Version 81 adds a type,
+    /// which the reader rejects when it meets one.
     static let valkeyVersions = 80...81
-    /// Redis 7.4 and 8 write 12; what it adds to 11 is known here.
+    /// Redis 7.4 and 8 write 12; the reader supports its additions to version 11.
     static let versionReadMax = 12
     /// Redis 7.0 reads no more than 10, and only a hash whose fields expire needs more. Redis 7.4 takes
     /// one in a file of any version.

@@ -1,24 +1,24 @@
-/// What may stand where in an RDB file. The reader walks this; it knows nothing of types.
+/// The grammar of an RDB file. The reader follows it and knows nothing of types.
 enum RDBPart {
-    // What is passed over.
+    // Parts that are skipped.
 
     /// A length or a number in the encoding of lengths.
     case length
     case string
     case bytes(Int)
-    /// Numbers and strings, each behind its own code, up to a zero.
+    /// Numbers and strings, each preceded by its own code, ending with code zero.
     case module
     /// A count, then the parts, repeated that often.
     indirect case times([RDBPart])
 
-    // What is kept.
+    // Parts that are kept.
 
     case key
     case value
     case element
     /// A string that holds elements, in the older packing.
     case ziplist
-    /// The same in the newer one, and whole numbers of one width.
+    /// Elements in the newer packing (listpack), and integers of one width (intset).
     case listpack
     case intset
     /// A score as decimal text with a length byte, and as a double.
@@ -27,14 +27,14 @@ enum RDBPart {
     /// Says how the node that follows holds its elements.
     case container
     case node
-    /// When a field expires: as a length, which counts from the hash's `earliestEnd`, and as eight bytes.
+    /// A field's expiry: either a length relative to the hash's `earliestEnd`, or eight bytes.
     case earliestEnd
     case fieldEnd
     case binaryFieldEnd
     /// The text of a library of functions.
     case library
 
-    // What the rest of the file is read by.
+    // Parts that affect how the rest of the file is read.
 
     case database
     case expiresAtMs
@@ -43,25 +43,26 @@ enum RDBPart {
     case auxValue
 }
 
-/// What a run of parts is about, for the count of what was met.
+/// The kind of item that a sequence of parts encodes, for the totals.
 enum RDBItem {
     case none
     case string, list
     case set, hash, sortedSet
-    /// A hash whose elements are a field, its value and its end, in turn.
+    /// A hash whose elements are a field, its value and its expiry, in turn.
     case packedExpiringHash
-    /// A hash in a form of before 2012, which is passed over.
+    /// A hash in a pre-2012 format, which is skipped.
     case otherHash
     case stream, module, function
 }
 
 extension RDBPart {
-    /// The parts behind an opcode or a type, and what they make; nil for a byte that is neither.
+    /// The parts that follow an opcode or a type byte, and the item that they encode; nil for any
+    /// other byte.
     static func following(
         _ code: UInt8, ofValkey: Bool
     ) -> (item: RDBItem, parts: [RDBPart])? {
         switch code {
-        // From here on the two have given the same numbers to types of their own.
+        // From here on, Redis and Valkey use the same numbers for different types.
         case 22 where ofValkey: (.hash, [.key, .times([.element, .element, .binaryFieldEnd])])
         case 23...25 where ofValkey: nil
 
@@ -82,7 +83,8 @@ extension RDBPart {
         case 3: (.sortedSet, [.key, .times([.element, .score])])
         case 4: (.hash, [.key, .times([.element, .element])])
         case 5: (.sortedSet, [.key, .times([.element, .binaryScore])])
-        // 6, a module's value without codes between its parts, has no end that can be found.
+        // Type 6, a module value without codes between its parts, cannot be skipped: its end is
+        // unknown.
         case 7: (.module, [.key, .length, .module])
         // Whole packed forms: zipmap, ziplist, intset, listpack.
         case 9: (.otherHash, [.key, .string])
@@ -107,8 +109,8 @@ extension RDBPart {
         }
     }
 
-    /// Entries under their radix tree's keys, then what the stream knows of itself, then its
-    /// groups, each with what is pending and with its consumers.
+    /// A stream: entries under their radix tree keys, then its metadata, then its groups with their
+    /// pending entries and consumers.
     private static func stream(version: Int) -> [RDBPart] {
         let id = [length, length]
         let pending = times([bytes(16), bytes(8), length])

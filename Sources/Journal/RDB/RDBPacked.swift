@@ -1,9 +1,9 @@
 /// The two packings in which Redis keeps a small list in one piece of memory, read back.
 ///
-/// Both are dumps of memory, so every length in them is distrusted: it has to stay within the
-/// piece, and what is said twice has to be said alike. An answer of nil is damage.
+/// Both are dumps of memory, so every length in them is distrusted: it must stay in bounds, and
+/// redundant fields must agree. A nil result means damage.
 enum RDBPacked {
-    /// Hands out each element; false when there is no more room for it.
+    /// Receives each element. Returns false if there is no room for it.
     typealias Taking = (consuming [UInt8]) -> Bool
 
     enum Verdict { case whole, damaged, tooLong }
@@ -76,8 +76,8 @@ enum RDBPacked {
         return entry
     }
 
-    /// Behind each entry stands its length, so that it can be walked backwards: seven bits a
-    /// byte, the highest first, all but the first byte marked.
+    /// Each entry is followed by its length, so that the listpack can be walked backwards: seven
+    /// bits a byte, the highest first, all but the first byte marked.
     static func backCount(_ length: Int) -> Int {
         switch length {
         case ...127: 1
@@ -97,7 +97,7 @@ enum RDBPacked {
         return true
     }
 
-    // MARK: Whole numbers side by side
+    // MARK: Intset
 
     static func intset(_ bytes: [UInt8], _ take: Taking) -> Verdict {
         guard bytes.count >= 8 else { return .damaged }

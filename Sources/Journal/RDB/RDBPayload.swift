@@ -1,4 +1,4 @@
-/// One value as DUMP gives it and RESTORE takes it: what an RDB file has of it behind its key, then the
+/// One value as DUMP gives it and RESTORE takes it: its RDB encoding without the key, then the
 /// format's version (u16) and a CRC-64 of all before.
 public enum RDBPayload {
     private static let footerCount = 10
@@ -8,7 +8,7 @@ public enum RDBPayload {
         _ = writer.drain()
         writer.write(RDBEntry(database: 0, key: [], value: value))
         var payload = writer.drain()
-        // An empty key is one byte, behind the type.
+        // Remove the empty key, which is the byte after the type.
         payload.remove(at: 1)
         let version =
             switch payload[0] {
@@ -40,7 +40,7 @@ public enum RDBPayload {
     }
 
     public enum Refusal: Error {
-        /// The bytes are not what a server wrote, or were written by a newer one.
+        /// The payload is corrupt, or comes from a newer server.
         case footer
         case content
     }
@@ -64,7 +64,7 @@ public enum RDBPayload {
         return reader.libraries
     }
 
-    /// A reader of a file that has this payload alone, with `key` behind its first byte.
+    /// A reader of a file that has this payload alone, with `key` inserted after its first byte.
     private static func reader(
         of payload: UnsafeRawBufferPointer, key: [UInt8], _ limits: RDBLimits
     ) throws(Refusal) -> RDBReader {

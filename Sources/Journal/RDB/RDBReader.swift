@@ -1,8 +1,8 @@
 /// Reads an RDB file that comes in windows of any size, one entry at a time.
 ///
-/// Nothing of the file is believed: each length is held against the limits before memory is
-/// taken, and what says a thing twice has to say it alike. What this store has no type for is
-/// passed over and counted. Memory is bounded by the longest value that is kept, not by the file.
+/// The file is untrusted: each length is checked against the limits before allocating, and
+/// redundant fields must agree. Unsupported types are skipped and counted. Memory use is bounded by
+/// the longest value that is kept, not by the file.
 ///
 /// ```swift
 /// var reader = RDBReader(limits: RDBLimits(valueBytesMax: 8 << 20, keyBytesMax: 1024))
@@ -15,8 +15,8 @@
 /// }
 /// ```
 ///
-/// A checksum stands at the end of a file, so entries are handed out before it is known. Who must
-/// not take half of a broken file reads it twice.
+/// The checksum is at the end of the file, so entries are returned before it is verified. To avoid
+/// importing part of a broken file, read the file twice.
 public struct RDBReader {
     public enum Step: Equatable, Sendable {
         case needMore
@@ -40,7 +40,7 @@ public struct RDBReader {
     private let limits: RDBLimits
     private var state = State.header
 
-    /// What was fed and is not yet passed, from `at` on.
+    /// The input. Bytes from `at` on are not consumed yet.
     private var bytes: [UInt8] = []
     private var at = 0
     /// Where in the file `bytes` begins.
@@ -48,7 +48,7 @@ public struct RDBReader {
     /// Up to here, the bytes are in the checksum.
     private var summed = 0
     private var checksum = CRC64()
-    /// Bytes that are passed over without being looked at, as they come.
+    /// The number of upcoming bytes to skip.
     private var passing: UInt64 = 0
     /// The number of bytes needed before parsing can continue.
     private var wanted = 1
@@ -63,7 +63,7 @@ public struct RDBReader {
     private var key: [UInt8] = []
     private var text: [UInt8] = []
     private var elements: [[UInt8]] = []
-    /// Of a sorted set whose scores stand beside its members, and not among them.
+    /// The scores of a sorted set that encodes them separately from its elements.
     private var scores: [Double] = []
     private var endsMs: [Int64] = []
     /// What a `fieldEnd` of 1 stands for.
@@ -76,7 +76,7 @@ public struct RDBReader {
     /// What becomes of the record being read.
     private enum Fate { case kept, valueTooLong, keyTooLong, keyEmpty }
 
-    /// Parts that are read one after another, and how often still.
+    /// A sequence of parts, and how many repetitions remain.
     private struct Row {
         var parts: [RDBPart]
         var next = 0
@@ -85,7 +85,7 @@ public struct RDBReader {
 
     public init(limits: RDBLimits) { self.limits = limits }
 
-    /// Where in the file the reader stands.
+    /// The reader's offset in the file.
     public var offset: UInt64 { base + UInt64(at) }
 
     // MARK: In and out
@@ -105,7 +105,7 @@ public struct RDBReader {
         unsafe window.withUnsafeBytes { unsafe feed($0) }
     }
 
-    /// The next thing in the file, as far as it was fed.
+    /// Parses the next item from the input fed so far.
     public mutating func next() -> Step {
         do throws(RDBDamage) {
             return try read()
@@ -115,7 +115,7 @@ public struct RDBReader {
         }
     }
 
-    /// Says that nothing more comes: `.end` when the file was whole.
+    /// Signals the end of input. Returns `.end` if the file was complete.
     public mutating func finish() -> Step {
         switch state {
         case .ended: return next()
@@ -216,7 +216,7 @@ public struct RDBReader {
         settle()
         var said: UInt64 = 0
         for place in 0..<8 { said |= UInt64(bytes[at + place]) << UInt64(8 * place) }
-        // A server told not to compute it writes a zero.
+        // A server with checksums turned off writes zero.
         guard said == 0 || said == checksum.value else {
             throw RDBDamage(
                 offset,
@@ -228,7 +228,7 @@ public struct RDBReader {
         state = .ended
     }
 
-    /// Takes what was passed into the checksum.
+    /// Adds the consumed bytes to the checksum.
     private mutating func settle() {
         guard summed < at else { return }
         unsafe bytes.withUnsafeBytes { all in
@@ -239,8 +239,8 @@ public struct RDBReader {
 
     // MARK: Rows of parts
 
-    /// A row was read to its end: again, or up to the one it stands in. The last one's end may
-    /// have made an entry.
+    /// At the end of a row, repeats it or returns to the enclosing row. The end of the outermost
+    /// row may yield an entry.
     private mutating func endRound() throws(RDBDamage) -> RDBEntry? {
         let last = rows.count - 1
         rows[last].rounds -= 1
@@ -350,14 +350,14 @@ public struct RDBReader {
         return score
     }
 
-    /// Reads the part that is next; false when it is not all there, and nothing was passed then.
+    /// Reads the next part. Returns false and consumes nothing if the part is incomplete.
     private mutating func readPart() throws(RDBDamage) -> Bool {
         let last = rows.count - 1
         switch rows[last].parts[rows[last].next] {
         case .module: return try readModulePart()
         case .times(let parts):
             guard let count = try takeLength() else { return false }
-            // The row goes on behind this part, once what the part asks for was read.
+            // The row resumes after this part once the nested parts are read.
             rows[last].next += 1
             if count > 0 { rows.append(Row(parts: parts, rounds: count)) }
             return true
@@ -512,7 +512,8 @@ public struct RDBReader {
         return true
     }
 
-    /// Decimal text behind its length; 253 to 255 are not a number and the two infinities.
+    /// Reads a score as length-prefixed decimal text. Lengths 253 to 255 mean NaN and the two
+    /// infinities.
     private mutating func readScore() throws(RDBDamage) -> Bool {
         let first = bytes[at]
         guard first < 253 else {
@@ -565,7 +566,7 @@ extension RDBReader {
     private struct Length {
         var value: UInt64
         var count: Int
-        /// No length at all: the form of a string that follows.
+        /// The value is not a length: it names the encoding of the string that follows.
         var isForm: Bool
     }
 
@@ -576,7 +577,7 @@ extension RDBReader {
         static let compressed: UInt64 = 3
     }
 
-    /// A string, or nothing of it where it is longer than was allowed.
+    /// A string. `bytes` is nil if it exceeds the limit.
     private struct Text { var bytes: [UInt8]? }
 
     private func peekLength(_ place: Int) throws(RDBDamage) -> Length? {
@@ -648,7 +649,8 @@ extension RDBReader {
         }
     }
 
-    /// A string of at most `max` bytes; a longer one is passed over. Nil is `need more`.
+    /// A string of at most `max` bytes; a longer one is skipped. Nil means that more input is
+    /// needed.
     private mutating func takeString(max limit: Int) throws(RDBDamage) -> Text? {
         guard let head = try peekLength(at) else { return nil }
         if head.isForm {

@@ -17,7 +17,7 @@ public struct RDBWriter {
     private let compresses: Bool
     private let dialect: RDBDialect
 
-    /// Of the hash being written; 0: none of its fields expires.
+    /// The earliest field expiry of the hash being written; 0 if no field expires.
     private var earliestEndMs: Int64 = 0
 
     /// The list being gathered: its finished nodes, and the elements of the one that is filled.
@@ -38,7 +38,8 @@ public struct RDBWriter {
         self.dialect = dialect
         bytes = RDBFormat.header(
             dialect == .valkey ? RDBFormat.valkeyVersions.lowerBound : RDBFormat.versionWritten)
-        // Tools read these; a server only logs them. The version is that of the format's server.
+        // Tools read these; a server only logs them. The version is the Redis release that matches
+        // the format.
         aux("redis-ver", "7.0.0")
         aux("redis-bits", "64")
         aux("ctime", String(seconds))
@@ -54,8 +55,8 @@ public struct RDBWriter {
         return bytes
     }
 
-    /// What follows stands in this database. The counts let a server size its tables at once;
-    /// they may be wrong.
+    /// Selects the database for the following keys. The counts let a server size its tables at
+    /// once; they may be wrong.
     public mutating func select(_ database: UInt64, records: Int, expiring: Int) {
         bytes.append(RDBFormat.Opcode.select)
         length(database)
@@ -104,8 +105,8 @@ public struct RDBWriter {
 
     public enum Collection { case hash, set, sortedSet }
 
-    /// Begins a collection. Its members follow: of a set a text each, of a hash the field and its
-    /// value, of a sorted set the member and its score.
+    /// Begins a collection. Its members follow: one text each for a set, field and value for a
+    /// hash, member and score for a sorted set.
     public mutating func begin(
         _ kind: Collection, _ key: [UInt8], _ count: Int, expiresAtMs: Int64?,
         earliestEndMs: Int64 = 0
@@ -148,7 +149,7 @@ public struct RDBWriter {
     /// The end of the file, with its checksum.
     public mutating func end() {
         bytes.append(RDBFormat.Opcode.end)
-        // The last drain has to sum what is before the checksum, and it alone.
+        // The checksum must cover exactly the bytes before it, including those not drained yet.
         unsafe bytes.withUnsafeBytes { unsafe checksum.update($0) }
         let sum = checksum.value
         word(sum, 8)
@@ -156,7 +157,8 @@ public struct RDBWriter {
 
     // MARK: Lists
 
-    /// A list's elements come before its key: the file begins it with the number of its nodes.
+    /// Starts a list. The caller passes the elements before the key, because the file needs the
+    /// node count first.
     public mutating func beginList() {
         nodes.removeAll(keepingCapacity: true)
         nodeCount = 0
@@ -186,7 +188,7 @@ public struct RDBWriter {
         listpackCount += 1
     }
 
-    /// A list without elements is not written: no server would have it.
+    /// A list without elements is not written: no server would accept it.
     public mutating func endList(_ key: [UInt8], expiresAtMs: Int64?) {
         endNode()
         guard nodeCount > 0 else { return }
@@ -300,7 +302,8 @@ public struct RDBWriter {
         Self.string(text, compresses: compresses, into: &bytes)
     }
 
-    /// Static: a method would hold a copy of the writer, and every append would copy what there is.
+    /// Static: a method would hold a copy of the writer, and every append would copy the whole
+    /// buffer.
     private static func string(_ text: [UInt8], compresses: Bool, into out: inout [UInt8]) {
         if let number = number(text, digitsMax: 10), let small = Int32(exactly: number) {
             let width: Int
@@ -323,7 +326,7 @@ public struct RDBWriter {
         out.append(contentsOf: text)
     }
 
-    /// The number that a text is, if writing it out gives that very text again.
+    /// Parses a text as an integer, if formatting that integer gives exactly the same text.
     static func number(_ text: [UInt8], digitsMax: Int) -> Int64? {
         let isNegative = text.first == 0x2D
         let digits = text.dropFirst(isNegative ? 1 : 0)

@@ -1,9 +1,10 @@
 /// Finds the fields of a hash that expire first.
 ///
-/// In a tree by hash, a child's prefix orders nothing. It holds the earliest end below the child, so a
-/// walk from the root leads to the fields that are due. The head holds the earliest end of all. 0 is never.
+/// A tree by hash does not need a child's prefix for ordering. The prefix holds the earliest expiry
+/// below that child instead, so a walk from the root finds the fields that are due. The header
+/// holds the earliest expiry of all. 0 means never.
 extension Members {
-    /// Whether any field has had an end since the hash was made.
+    /// Whether any field has had an expiry since the hash was made.
     @inline(__always)
     public var hasEnds: Bool { count > 0 && ground.u8(0) & Members.endsMark != 0 }
 
@@ -17,7 +18,7 @@ extension Members {
     @inline(__always)
     public func hasExpired(at now: Int64) -> Bool { hasEnds && isDue(earliestEndMs, at: now) }
 
-    /// Hands over expired fields as long as `body` answers true.
+    /// Calls `body` for each expired field until it returns false.
     public func eachExpired(at now: Int64, _ body: (Member) -> Bool) {
         guard hasEnds else { return }
         if isPaged {
@@ -70,7 +71,7 @@ extension MemberTree {
         Int64(bitPattern: ground.u64(child(inner, place) + 8))
     }
 
-    /// The earliest end in a page that is `levels` above the leaves.
+    /// The earliest expiry in a page that is `levels` above the leaves.
     func earliestEnd(in page: Int, _ levels: Int) -> Int64 {
         guard levels > 0 else {
             return form.earliestEnd(from: body(page), to: body(page) + bytes(ofLeaf: page))
@@ -80,14 +81,14 @@ extension MemberTree {
         return earliest
     }
 
-    /// A child has other members than before.
+    /// Recomputes a child's earliest expiry after its members have changed.
     func renewEnd(_ inner: Int, _ place: Int, levelsBelow: Int) {
         guard hasEnds else { return }
         let earliest = earliestEnd(in: page(inner, place), levelsBelow)
         ground.put64(child(inner, place) + 8, UInt64(bitPattern: earliest))
     }
 
-    /// A leaf has other members than before.
+    /// Recomputes the earliest expiries on the path to a leaf whose members have changed.
     @inline(never)
     func renewEnds(_ way: Way) {
         for level in (0..<way.depth).reversed() {

@@ -1,21 +1,21 @@
 import Invariant
 
-/// Removes the fields of hashes whose time is over.
+/// Removes expired fields from hashes.
 ///
-/// As with a whole record, every replica and every replay comes to the same result by itself. So the
-/// removal is not logged, and the record keeps its stamp. Its version grows by one for each field, in
-/// however many steps the fields go.
+/// As with a whole record, every replica and every replay comes to the same result by itself. So
+/// the removal is not logged, and the record keeps its stamp. Its version grows by one for each
+/// field, however many steps the removal takes.
 extension Keyspace {
     public var hasExpiringFields: Bool { mutating get { nextFieldEndMs != .max } }
 
-    /// The hash with this hash of its key, if it is there now and has a field with an end.
+    /// The hash record whose key hashes to `hash`, if it is visible and has an expiring field.
     public mutating func expiringHash(_ hash: UInt64, at now: Int64) -> Record? {
         let ref = withEnds(hash)
         return ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
     }
 
-    /// The hash of a key that may have expired fields. It stays the first until `scheduleFields` is
-    /// called for it.
+    /// The hash of a key that may have expired fields. The same hash is returned until
+    /// `scheduleFields` is called for it.
     public mutating func nextDueFields(at now: Int64) -> UInt64? {
         nextFieldEndMs <= now ? unsafe fieldSchedule.pointee.first?.hash : nil
     }
@@ -66,7 +66,8 @@ extension Keyspace {
         if let known = unsafe fieldSchedule.pointee.dueMs(of: hash) {
             if known <= dueMs { return }
         } else {
-            // A hash that is deleted or overwritten leaves its entry. More of those go than entries come.
+            // A deleted or overwritten hash leaves a stale entry. Check several entries per
+            // insertion, so that stale ones are removed faster than they are added.
             for _ in 0..<3 {
                 guard let other = unsafe fieldSchedule.pointee.nextInRotation() else { break }
                 if withEnds(other.hash) == 0 { unsafe fieldSchedule.pointee.remove(other.hash) }

@@ -1,4 +1,5 @@
-/// When each hash loses its next field: a heap with one entry a hash, named by the hash of its key.
+/// The next field expiry of each hash record: a heap with one entry per record, identified by the
+/// hash of its key.
 ///
 /// An entry may be too early, and its hash may be gone. It is never too late.
 struct FieldSchedule {
@@ -7,7 +8,7 @@ struct FieldSchedule {
         var hash: UInt64
     }
 
-    /// An entry in the heap and in a dictionary, with the room that both keep free.
+    /// The bytes that one entry takes in the heap and in a dictionary, including spare capacity.
     static let entryBytes = 64
     /// One dictionary of a million entries would hold up its shard while it doubles.
     private static let parts = 256
@@ -37,7 +38,7 @@ struct FieldSchedule {
         if heap.isEmpty, heap.capacity > Self.parts { self = FieldSchedule() }
     }
 
-    /// Another entry at each call, so that the caller finds those whose hashes are gone.
+    /// Returns the entries round-robin, so that the caller can find stale ones.
     mutating func nextInRotation() -> Entry? {
         guard !heap.isEmpty else { return nil }
         rotation = (rotation + 1) % heap.count

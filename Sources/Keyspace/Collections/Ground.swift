@@ -75,7 +75,7 @@ struct Ground {
         unsafe UnsafeRawBufferPointer(start: base + at, count: count)
     }
 
-    /// Whether the bytes at a place are these.
+    /// Whether the bytes at offset `at` equal `bytes`.
     @inline(__always)
     func isEqual(_ at: Int, _ bytes: UnsafeRawBufferPointer) -> Bool {
         guard let start = bytes.baseAddress else { return true }

@@ -1,6 +1,6 @@
 import Invariant
 
-/// Checking a collection against itself, for tests.
+/// Consistency checks of a collection, for tests.
 extension Members {
     /// Stops the process when counts, order or pages disagree.
     func audit() {
@@ -36,7 +36,7 @@ extension Members {
 }
 
 extension MemberTree {
-    /// Checks a page and all below, and answers how many members there are.
+    /// Checks a page and its subtree, and returns the number of members.
     fileprivate func audit(
         _ page: Int, _ levels: Int, _ last: inout Int, _ pagesSeen: inout Int,
         _ bytesSeen: inout Int

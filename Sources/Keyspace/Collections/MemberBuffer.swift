@@ -1,15 +1,17 @@
 import Glibc
 import Invariant
 
-/// A collection in memory of its own: where small ones are changed, and where new ones are put together.
+/// A collection in its own buffer, used to edit small collections and to build new ones.
 ///
-/// One is used again and again, so a change allocates nothing.
+/// The buffer is reused, so a change allocates nothing.
 @safe
 public struct MemberBuffer: ~Copyable {
-    /// Beyond either a collection gets pages: looking through it would take too long, or copying it.
+    /// Above either limit a collection becomes paged, because scanning or copying it would take too
+    /// long.
     public static let flatCountMax = 128
     public static let flatBytesMax = 16 << 10
-    /// Changes of no more bytes make no collection with pages; one with pages takes at least so much.
+    /// Edits of up to `flatBytesMin` bytes never create a paged collection. A paged collection
+    /// takes at least `pagedBytesMin`.
     public static let flatBytesMin = 2 * flatCountMax
     public static let pagedBytesMin = MemberPages.valueBytes(8)
     /// Memory that is kept for the next use.
@@ -39,7 +41,7 @@ public struct MemberBuffer: ~Copyable {
 
     public var count: Int { isPaged ? paged.count : ground.u8(1) }
 
-    /// What a record is given. Good until the next change.
+    /// The bytes to store as the record's value. Valid until the next change.
     public var value: UnsafeRawBufferPointer {
         let all = unsafe UnsafeRawBufferPointer(start: room, count: bytes)
         return unsafe UnsafeRawBufferPointer(rebasing: all[..<Members(all).usedBytes])
@@ -49,7 +51,8 @@ public struct MemberBuffer: ~Copyable {
         unsafe Members(UnsafeRawBufferPointer(start: room, count: bytes))
     }
 
-    /// Begins with no members. The seed is secret and random: where members lie follows from it.
+    /// Starts an empty collection. The seed determines where members are stored, and is secret and
+    /// random.
     public mutating func begin(_ kind: ValueKind, seed: UInt64) {
         if capacity > MemberBuffer.keptBytesMax {
             unsafe free(room)
@@ -81,7 +84,7 @@ public struct MemberBuffer: ~Copyable {
         capacity = larger
     }
 
-    /// Puts a member as `MemberForm` writes it. True: there was none of its name.
+    /// Adds or replaces a member encoded by `MemberForm`. Returns true if its name is new.
     @discardableResult
     public mutating func put(encoded member: UnsafeRawBufferPointer) -> Bool {
         let before = count
@@ -119,7 +122,7 @@ public struct MemberBuffer: ~Copyable {
         return old == nil
     }
 
-    /// The same from a member's parts.
+    /// Like `put(encoded:)`, but takes the member's parts.
     @discardableResult
     public mutating func put(
         _ name: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer? = nil, score: Double = 0,
@@ -182,7 +185,7 @@ public struct MemberBuffer: ~Copyable {
         }
     }
 
-    /// Puts what few members a large collection has left side by side.
+    /// Converts a paged collection with few members left to the flat form.
     mutating func flatten(_ large: Members, seed: UInt64) {
         begin(large.kind, seed: seed)
         let form = large.form

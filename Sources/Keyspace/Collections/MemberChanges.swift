@@ -3,9 +3,9 @@ import Invariant
 
 /// Hashes, sets and sorted sets are changed member by member.
 extension Keyspace {
-    /// Carries out the changes in `command.splice` on the key's collection, making one of the kind that
-    /// `command.value` names where there is none; one that loses its last member is deleted. The key has
-    /// no other kind of value: the caller has looked.
+    /// Applies the edits in `command.splice` to the key's collection. Creates a missing collection
+    /// with the kind of `command.value`, and deletes a collection that loses its last member. The
+    /// caller has checked that the key holds no other kind of value.
     mutating func edit(_ command: borrowing Command, at now: Int64) -> Reply {
         let keyCount = unsafe command.key.bytes.count
         guard keyCount > 0, keyCount <= Key.bytesMax else { return Reply(.tooLarge) }
@@ -48,13 +48,13 @@ extension Keyspace {
             position: position)
     }
 
-    /// What cleaning should make room for ahead of a change: a small collection is written anew.
+    /// How many bytes cleaning should free before an edit. A small collection is rewritten whole.
     private func roomForEdits(_ bytes: Int, before: Int) -> Int {
         Record.fixedBytes + 32 + Key.bytesMax + 2 * bytes
             + (before > MemberBuffer.flatBytesMax ? 0 : before)
     }
 
-    /// Carries out changes that were decided elsewhere or earlier on the collection they were made on.
+    /// Applies replicated or replayed edits to the collection that they were originally made on.
     mutating func applyEdits(
         _ incoming: borrowing Incoming, _ edits: UnsafeRawBufferPointer, over ref: Ref
     ) -> Applied {
@@ -76,11 +76,12 @@ extension Keyspace {
         return .taken
     }
 
-    /// What became of a collection.
+    /// The result of editing a collection.
     struct Made {
         /// 0: there was no memory, or nothing to change.
         var ref: Ref
-        /// It has no member left, and the record is what it was before or less.
+        /// The collection has no members left. The record still holds its old contents, or part of
+        /// them.
         var isEmpty = false
         /// How many bytes of the changes were carried out: all, unless memory ran out amid them.
         var edited: Int
@@ -110,13 +111,14 @@ extension Keyspace {
         return Made(ref: new, edited: place)
     }
 
-    // MARK: Large ones, in their place
+    // MARK: Editing large collections in place
 
     private mutating func changePages(
         _ edits: UnsafeRawBufferPointer, _ head: Record.Head, _ key: Key, _ first: Ref
     ) -> Made {
         var ref = first
-        // Members can be removed at the memory limit, too. What needs more pages asks for them.
+        // Members can be removed at the memory limit, too. An edit that needs more pages requests
+        // them itself.
         let removes = unsafe edits.first == UInt8(MemberEdits.remove)
         guard removes || makeRoom(edits.count, in: head.table, sparing: ref)
         else { return Made(ref: 0, edited: 0) }
@@ -126,7 +128,7 @@ extension Keyspace {
             var outcome = paged(ref).carryOut(edit)
             while case .needs(let pages) = outcome {
                 let wider = widen(ref, by: pages, key)
-                // What was done until now counts.
+                // The edits applied so far are kept.
                 guard wider != 0 else { return finish(ref, head, key, edited) }
                 ref = wider
                 outcome = paged(ref).carryOut(edit)
@@ -145,7 +147,7 @@ extension Keyspace {
     private mutating func widen(_ ref: Ref, by pages: Int, _ key: Key) -> Ref {
         let record = records[ref]
         let isLarge = arena.isLarge(ref)
-        // A large block grows where it is, as a rule, and then costs nothing but what is used of it.
+        // A large block usually grows in place, and then only its used part costs memory.
         let share = paged(ref).pages.capacity / (isLarge ? 16 : 4)
         let bytes = record.valueCount + max(pages, share) * MemberPages.pageBytes
         guard bytes <= writtenBytesMax else { return 0 }
@@ -165,7 +167,7 @@ extension Keyspace {
         }
     }
 
-    /// The members are as they should be: the record says so, and gives back what it no longer needs.
+    /// Updates the record's header after the edits, and frees the space that it no longer needs.
     private mutating func finish(
         _ ref: Ref, _ head: Record.Head, _ key: Key, _ edited: Int
     ) -> Made {

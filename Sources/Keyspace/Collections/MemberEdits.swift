@@ -1,7 +1,7 @@
 import Invariant
 
-/// Changes of a collection, one after the other in the caller's memory: what a command hands to the
-/// keyspace, and what the log keeps.
+/// A sequence of edits to a collection, in the caller's memory. Commands pass this form to the
+/// keyspace, and the log stores it.
 ///
 /// ```
 /// put     1 · the member as it will lie in the collection
@@ -18,7 +18,7 @@ public struct MemberEdits {
 
     public init(in room: UnsafeMutableRawBufferPointer) { unsafe self.room = unsafe room }
 
-    /// What one change takes at most.
+    /// The maximum encoded size of one edit.
     public static func bytesMax(name: Int, value: Int = 0) -> Int { name + value + 20 }
 
     public var bytes: UnsafeRawBufferPointer {
@@ -64,11 +64,12 @@ public struct MemberEdits {
     public struct Edit {
         public let isRemoval: Bool
         public let member: Member
-        /// The member as it lies in a collection; of a removal, the name alone.
+        /// The member as encoded in a collection. For a removal, only the name.
         let bytes: UnsafeRawBufferPointer
     }
 
-    /// The change at a place, and the place after it; nil at the end, and when it is none.
+    /// Decodes the edit at `place` and advances `place`. Returns nil at the end or for invalid
+    /// bytes.
     public static func edit(
         _ edits: UnsafeRawBufferPointer, _ kind: ValueKind, at place: inout Int
     ) -> Edit? {

@@ -6,15 +6,15 @@ import Invariant
 public struct Member {
     /// The field of a hash, the member of a set.
     public let name: UnsafeRawBufferPointer
-    /// Of a hash's field.
+    /// The field's value, in a hash.
     public let value: UnsafeRawBufferPointer
-    /// In a sorted set.
+    /// The member's score, in a sorted set.
     public let score: Double
     /// When a hash's field expires, in milliseconds since 1970; 0 is never.
     public var endMs: Int64 = 0
 }
 
-/// How members lie side by side, in a small collection as in a page of a large one.
+/// The encoding of consecutive members, both in a small collection and in a page of a large one.
 ///
 /// ```
 /// of a set         name
@@ -38,7 +38,7 @@ struct MemberForm {
     static let farBytes = 9
     private static let endMark = 242
 
-    /// What a length takes.
+    /// The encoded size of a length, in bytes.
     @inline(__always)
     static func lengthBytes(_ length: Int) -> Int {
         length < 240 ? 1 : length <= 0xFFFF ? 3 : 5
@@ -67,7 +67,7 @@ struct MemberForm {
         return end(behind: name.at + name.count)
     }
 
-    /// The same from the end of the name on.
+    /// Where a member ends, given the end of its name.
     @inline(__always)
     func end(behind at: Int) -> Int {
         switch kind {
@@ -110,8 +110,8 @@ struct MemberForm {
         return nil
     }
 
-    /// Where a member belongs among those of a sorted set between two places, and how many of them are
-    /// before it.
+    /// Finds a member's position among the sorted set members between two offsets. Returns its
+    /// offset and the number of members before it.
     func place(
         of probe: MemberTree.Probe, from start: Int, to end: Int
     ) -> (at: Int, index: Int) {
@@ -155,12 +155,12 @@ struct MemberForm {
         return unsafe compareNames(name(at), probe.name) < 0
     }
 
-    /// What a member takes, wherever its bytes are.
+    /// A member's encoded size, whether it is stored inline or in its own pages.
     func length(_ at: Int) -> Int {
         ground.u8(at) == MemberForm.farMark ? ground.u32(at + 5) : end(at) - at
     }
 
-    /// Where a member's own bytes are, wherever they lie.
+    /// The offset of a member's bytes, whether they are inline or in its own pages.
     @inline(__always)
     func near(_ at: Int) -> Int {
         ground.u8(at) == MemberForm.farMark ? MemberPages.offset(ground.u32(at + 1)) : at
@@ -189,14 +189,14 @@ struct MemberForm {
         }
     }
 
-    /// Of the member at a place.
+    /// The score of the member at an offset.
     @inline(__always)
     func score(ofMember at: Int) -> Double {
         let name = text(near(at))
         return score(name.at + name.count)
     }
 
-    // MARK: Ends
+    // MARK: Field expiries
 
     @inline(__always)
     private func endMs(_ valueAt: Int) -> Int64 {
@@ -210,7 +210,7 @@ struct MemberForm {
         return endMs(name.at + name.count)
     }
 
-    /// Writes what stands before a field's value, and answers where the value begins.
+    /// Writes the expiry that precedes a field's value, and returns the value's offset.
     @inline(__always)
     static func write(endMs: Int64, _ room: UnsafeMutableRawBufferPointer, at start: Int) -> Int {
         guard endMs != 0 else { return start }
@@ -239,7 +239,7 @@ struct MemberForm {
         }
     }
 
-    /// How many bytes a score has behind its first.
+    /// The encoded size of a score, without its first byte.
     static func scoreBytes(_ score: Double) -> Int {
         guard let number = wholeNumber(score) else { return 8 }
         if number == 0 { return 0 }
@@ -253,7 +253,7 @@ struct MemberForm {
         return Int64(score)
     }
 
-    /// A number that is in the order of scores.
+    /// An integer that sorts in the same order as the score.
     @inline(__always)
     static func orderKey(_ score: Double) -> UInt64 {
         let bits = (score + 0).bitPattern

@@ -48,7 +48,7 @@ struct MemberPages {
     var used: Int { ground.u32(MemberPages.usedAt) }
     var free: Int { ground.u32(MemberPages.freeAt) }
 
-    /// What can be taken whatever lengths of runs are asked for.
+    /// The number of pages never used so far. They can serve runs of any length.
     var room: Int { capacity - used }
 
     /// How many pages hold `bytes` bytes, and the list in which free runs of this length are kept.
@@ -60,7 +60,7 @@ struct MemberPages {
         return ((quarter + 1) << shift, 4 + shift * 4 + quarter - 4)
     }
 
-    /// A page of unknown content. There has to be one.
+    /// Allocates an uninitialized page. One must be available.
     func take() -> Int { take(bytes: MemberPages.pageBytes) }
 
     /// Takes a run of pages that holds `bytes` bytes.
@@ -88,7 +88,7 @@ struct MemberPages {
         ground.put32(MemberPages.freeAt, free + pages)
     }
 
-    /// Makes the pages those of an empty collection.
+    /// Initializes the pages as an empty collection.
     func begin(_ kind: ValueKind, seed: UInt64) {
         for place in stride(from: 0, to: MemberPages.headBytes, by: 8) { ground.put64(place, 0) }
         ground.put8(0, Int(kind.rawValue) | Members.pagedMark)

@@ -1,17 +1,18 @@
 import Invariant
 
-/// An order of a large collection's members, in its pages: by their hashes, which finds a member by its
-/// name, or by score and name, which is the order of a sorted set.
+/// A tree that orders a large collection's members in its pages. A tree by hash finds a member by
+/// name. A tree by score and name gives the order of a sorted set.
 ///
 /// ```
 /// leaf   0 u16 bytes, 2 u16 members, 4 u32 next leaf, 8 u32 previous leaf, 12 members side by side
 /// inner  0 u16 children, 16 children: u64 key, u64 prefix, u32 page, u32 members below
 /// ```
 ///
-/// A child's key and prefix are no greater than those of any member below it, and no less than those of
-/// any member before it; the first child's are not looked at. Where both are equal to what is looked for,
-/// the names decide. As each page says how many members are below it, a member is found by its rank, and
-/// a rank by its member, as fast as by name. Within a leaf by hash the members have no order.
+/// A child's key and prefix are no greater than those of any member below it, and no less than
+/// those of any member before it; the first child's are ignored. If both equal those of the search
+/// key, the names decide. As each page says how many members are below it, a member is found by its
+/// rank, and a rank by its member, as fast as by name. Within a leaf by hash the members have no
+/// order.
 @safe
 struct MemberTree {
     static let bodyAt = 12
@@ -25,14 +26,14 @@ struct MemberTree {
 
     let pages: MemberPages
     let form: MemberForm
-    /// Where the head names the root.
+    /// The offset in the header of the root's page number.
     let rootAt: Int
     let hashing: KeyHash
 
     @inline(__always) var ground: Ground { pages.ground }
     @inline(__always) var isOrdered: Bool { rootAt == MemberPages.orderedAt }
 
-    /// What is looked for.
+    /// A search key.
     @safe
     struct Probe {
         var key: UInt64
@@ -49,7 +50,7 @@ struct MemberTree {
         var leaf = 0
     }
 
-    // MARK: What is looked for
+    // MARK: Search keys
 
     @inline(__always)
     func hashed(_ name: UnsafeRawBufferPointer) -> Probe {
@@ -135,9 +136,9 @@ struct MemberTree {
     var root: Int { ground.u32(rootAt) }
     var levels: Int { ground.u32(rootAt + 4) }
 
-    // MARK: Looking
+    // MARK: Lookup
 
-    /// The leaf where a member is, or belongs, and the way there.
+    /// Finds the leaf where a member is or belongs, and the path to that leaf.
     func find(_ probe: Probe, _ way: inout Way) {
         var page = root
         let levels = levels
@@ -151,7 +152,7 @@ struct MemberTree {
         way.leaf = page
     }
 
-    /// The last child that begins with what is looked for or before it.
+    /// The last child that starts at or before the probe.
     private func place(of probe: Probe, in inner: Int, levelsBelow: Int) -> Int {
         var low = 0
         var high = children(inner)
@@ -182,7 +183,7 @@ struct MemberTree {
         return unsafe compareNames(form.name(first), probe.name) > 0
     }
 
-    /// Where a member lies in a leaf; -1: it is not there.
+    /// A member's offset in a leaf, or -1 if it is absent.
     func place(of name: UnsafeRawBufferPointer, in leaf: Int) -> Int {
         let start = body(leaf)
         return unsafe form.find(name, from: start, to: start + bytes(ofLeaf: leaf))?.at ?? -1
@@ -219,7 +220,7 @@ struct MemberTree {
         return (page, left)
     }
 
-    /// The leaf whose members' hashes a cursor stands in, and where the next one's begin; 0: it is the last.
+    /// The leaf that covers a hash, and the first hash of the next leaf (0 if there is none).
     func leaf(atHash hash: UInt64) -> (leaf: Int, next: UInt64) {
         var page = root
         var next: UInt64 = 0
@@ -233,10 +234,10 @@ struct MemberTree {
         return (page, next)
     }
 
-    // MARK: Coming
+    // MARK: Insertion
 
-    /// Sees to it that the leaf where something belongs has room for so many bytes, by splitting pages.
-    /// False: there are not enough pages. The tree is whole either way.
+    /// Splits pages until the probe's leaf has room for `bytes`. Returns false if there are not
+    /// enough pages. The tree stays consistent either way.
     func makeRoom(_ bytes: Int, for probe: Probe, _ way: inout Way) -> Bool {
         while true {
             find(probe, &way)
@@ -246,23 +247,23 @@ struct MemberTree {
         }
     }
 
-    /// Counts a member that comes, or goes, on the way to its leaf.
+    /// Updates the member counts on the path to a leaf after an insertion or a removal.
     func count(_ more: Int, _ way: Way) {
         for level in 0..<way.depth { add(more, way.pages[level], way.places[level]) }
         setCount(way.leaf, count(ofLeaf: way.leaf) + more)
     }
 
-    /// Makes room in a leaf, or takes it away: what lies at `at` and takes `old` bytes will take `new`.
+    /// Resizes the entry at `at` in a leaf from `old` to `new` bytes.
     func resize(_ leaf: Int, _ at: Int, from old: Int, to new: Int) {
         let bytes = bytes(ofLeaf: leaf)
         ground.move(at + old, to: at + new, body(leaf) + bytes - at - old)
         setBytes(leaf, bytes + new - old)
     }
 
-    /// A page beside the one that is split, and perhaps a new root.
+    /// A split needs a sibling page, and perhaps a new root.
     static let pagesPerSplit = 2
 
-    /// Splits the lowest page of the way whose parent has room for another child.
+    /// Splits the lowest page on the path whose parent has room for another child.
     private func split(_ way: Way, for probe: Probe) {
         var level = way.depth
         while level > 0, children(way.pages[level - 1]) == MemberTree.childrenMax { level -= 1 }
@@ -297,7 +298,7 @@ struct MemberTree {
         for half in place...(place + 1) { renewEnd(parent, half, levelsBelow: way.depth - level) }
     }
 
-    /// Half of the children go to another page; of a page that grows at its end, only the last.
+    /// Moves half of the children to a new page. If the page grows at its end, moves only the last.
     private func splitInner(
         _ page: Int, _ new: Int, isAtEnd: Bool
     ) -> (key: UInt64, prefix: UInt64, count: Int) {
@@ -320,7 +321,7 @@ struct MemberTree {
         setPrevious(next, new)
     }
 
-    /// The members whose hashes are in the upper half of those there are go to another leaf.
+    /// Moves the half of the members with the higher hashes to a new leaf.
     private func splitHashed(
         _ leaf: Int, _ new: Int
     ) -> (key: UInt64, prefix: UInt64, count: Int) {
@@ -362,7 +363,8 @@ struct MemberTree {
         return (middle, 0, moved)
     }
 
-    /// The later half of the members goes to another leaf; only the last where members come in order.
+    /// Moves the upper half of the members to a new leaf. If members arrive in order, moves only
+    /// the last.
     private func splitOrdered(
         _ leaf: Int, _ new: Int, for probe: Probe
     ) -> (key: UInt64, prefix: UInt64, count: Int) {
@@ -404,7 +406,7 @@ struct MemberTree {
         return (first.key, first.prefix)
     }
 
-    // MARK: Going
+    // MARK: Removal
 
     /// Takes a member out of a leaf, and joins pages that have little left.
     func remove(_ way: Way, at: Int, bytes: Int) {
@@ -431,13 +433,14 @@ struct MemberTree {
         }
     }
 
-    /// Removes a leaf that is empty, or puts it and a neighbour together. False: it stays.
+    /// Removes an empty leaf, or merges the leaf with a neighbour. Returns false if it does
+    /// neither.
     private func joinLeaf(_ leaf: Int, _ parent: Int, _ place: Int) -> Bool {
         if bytes(ofLeaf: leaf) == 0 {
             drop(leaf, parent, place)
             return true
         }
-        // Any member fits into what comes of it.
+        // The merged leaf must still have room for a member of any size.
         let most = MemberTree.bodyMax - MemberTree.memberBytesMax
         for left in [place, place - 1] where left >= 0 && left + 1 < children(parent) {
             let one = page(parent, left)
@@ -476,7 +479,8 @@ struct MemberTree {
             let (count, more) = (children(one), children(other))
             guard count + more <= most else { continue }
             ground.move(child(other, 0), to: child(one, count), more * MemberTree.childBytes)
-            // The first child's key was not looked at until now.
+            // A first child's key is ignored. This child is no longer first, so it needs a valid
+            // key.
             let separator = child(parent, left + 1)
             ground.put64(child(one, count), ground.u64(separator))
             if isOrdered { ground.put64(child(one, count) + 8, ground.u64(separator + 8)) }

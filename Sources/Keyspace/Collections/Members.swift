@@ -1,14 +1,14 @@
 import Invariant
 
-/// A look at the members of a hash, a set or a sorted set where they lie; good as long as the record.
+/// An in-place view of the members of a hash, a set or a sorted set. Valid as long as the record.
 ///
-/// A small collection is its members side by side behind two bytes: its kind and how many there are. A
-/// hash and a set keep them in the order in which they came, a sorted set in that of score and name. A
-/// large one has pages; see `MemberPages`. There a hash and a set have the order of a secret hash.
+/// A small collection is two bytes (kind and count) followed by its members. Hashes and sets keep
+/// insertion order; sorted sets order by score and name. A large collection has pages (see
+/// `MemberPages`), in which hashes and sets are ordered by a secret hash.
 @safe
 public struct Members {
     static let pagedMark = 128
-    /// In the first byte of a hash, once a field has an end; see `FieldEnds`.
+    /// Set in the first byte of a hash once a field has an expiry; see `FieldEnds`.
     static let endsMark = 64
     static let flatHeadBytes = 2
 
@@ -28,7 +28,7 @@ public struct Members {
         form = MemberForm(ground: ground, kind: ValueKind(rawValue: UInt8(first & 15)) ?? .set)
     }
 
-    /// What a key has that is not there.
+    /// An empty collection, for a key that does not exist.
     public init(none kind: ValueKind) {
         // Never read, as there is no member.
         unsafe ground = Ground(UnsafeMutableRawPointer(bitPattern: 8).unsafelyUnwrapped)
@@ -42,7 +42,7 @@ public struct Members {
     public var isEmpty: Bool { count == 0 }
     var paged: PagedMembers { PagedMembers(ground, valueBytes: valueBytes) }
 
-    /// What all members take side by side.
+    /// The total encoded size of the members.
     public var bytes: Int {
         isPaged
             ? Int(ground.u64(MemberPages.bytesAt)) : max(0, valueBytes - Members.flatHeadBytes)
@@ -82,7 +82,7 @@ public struct Members {
         return form.member(at)
     }
 
-    /// Members side by side.
+    /// A contiguous run of members.
     private struct Leaf {
         var at: Int
         var end: Int
@@ -106,7 +106,7 @@ public struct Members {
             previous: tree.previous(page))
     }
 
-    /// Hands over members by their ranks, from the first on, or backwards from the last.
+    /// Calls `body` for the members in a range of ranks, forwards or in reverse.
     public func each(
         _ ranks: Range<Int>, isReversed: Bool = false, _ body: (Member) -> Void
     ) {
@@ -137,7 +137,7 @@ public struct Members {
     private func eachReversed(
         _ first: Leaf, _ index: Int, _ count: Int, _ body: (Int) -> Void
     ) {
-        // A member is found from the one before it, so where they begin is written down first.
+        // Members can only be decoded forwards, so collect their offsets first.
         unsafe withUnsafeTemporaryAllocation(of: Int32.self, capacity: MemberTree.bodyMax) {
             places in
             var leaf = first
@@ -172,7 +172,8 @@ public struct Members {
         return unsafe rank(MemberTree.Probe(key: key, name: nothing))
     }
 
-    /// The same for a name, where all scores are the same; with `orAt` the member of that name counts.
+    /// How many members come before a name, assuming equal scores. `orAt` includes the member of
+    /// that name.
     public func count(before name: UnsafeRawBufferPointer, orAt: Bool) -> Int {
         guard count > 0 else { return 0 }
         let score = member(at: 0).score
@@ -192,11 +193,12 @@ public struct Members {
         return form.place(of: probe, from: Members.flatHeadBytes, to: valueBytes).index
     }
 
-    // MARK: Bit by bit
+    // MARK: Incremental scan
 
-    /// Hands over some members, `count` or a few more, and answers where to go on; 0: these were the last.
+    /// Visits `count` members or a few more. Returns the next cursor, or 0 at the end.
     ///
-    /// Between two calls anything may change. What is there all the time is handed over at least once.
+    /// The collection may change between calls. A member that exists throughout the scan is visited
+    /// at least once.
     public func scan(_ cursor: UInt64, count: Int, _ body: (Member) -> Void) -> UInt64 {
         guard self.count > 0 else { return 0 }
         guard isPaged else {

@@ -2,13 +2,12 @@ import Invariant
 
 /// A large collection: its members by hash, those of a sorted set also by score.
 ///
-/// Each change touches a few pages. Where there are not enough, nothing is changed, and the answer
-/// says how many are missing; the owner of the memory makes it longer, perhaps elsewhere, and asks
-/// again.
+/// Each change touches a few pages. If there are not enough, nothing changes and the result says
+/// how many are missing. The caller then enlarges the memory, which may move it, and retries.
 @safe
 struct PagedMembers {
     enum Outcome: Equatable {
-        /// How many members more or fewer there are; `isChanged` is false when all is as it was.
+        /// The change in the member count. `isChanged` is false if nothing changed.
         case done(Int, isChanged: Bool)
         case needs(pages: Int)
     }
@@ -33,7 +32,7 @@ struct PagedMembers {
     var ground: Ground { pages.ground }
     var count: Int { ground.u32(MemberPages.countAt) }
 
-    /// Whether it would fit into half of its pages.
+    /// Whether the collection would fit into half of its pages.
     var isSparse: Bool { pages.used > 16 && pages.free * 2 > pages.used }
 
     private func note(_ members: Int, _ bytes: Int) {
@@ -42,9 +41,9 @@ struct PagedMembers {
         ground.put64(MemberPages.bytesAt, UInt64(all))
     }
 
-    // MARK: Looking
+    // MARK: Lookup
 
-    /// Where a member lies; nil: it is not there.
+    /// A member's offset, or nil if it is absent.
     func find(_ name: UnsafeRawBufferPointer) -> Int? {
         var way = MemberTree.Way()
         unsafe hashed.find(hashed.hashed(name), &way)
@@ -61,7 +60,7 @@ struct PagedMembers {
 
     // MARK: Changing
 
-    /// Puts a member there, or in the place of the one with its name.
+    /// Inserts a member, or replaces the member with the same name.
     func put(_ member: UnsafeRawBufferPointer) -> Outcome {
         let new = unsafe MemberForm(ground: Ground(reading: member), kind: form.kind)
         let name = unsafe new.name(0)

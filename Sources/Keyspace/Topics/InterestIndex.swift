@@ -18,26 +18,27 @@ public struct InterestIndex: ~Copyable {
         /// Subscriptions of all shards together.
         var count: UInt32 = 0
         var mark: UInt16
-        /// All changes of the topic after this one were written down.
+        /// All changes of the topic after this one were recorded.
         var since: UInt64
-        /// When the last listener left, and the topics that were left before and after this one.
+        /// When the last subscriber left, and this topic's neighbours in the list of abandoned
+        /// topics.
         var leftMs: UInt64 = 0
         var earlier = HashBuckets.none
         var later = HashBuckets.none
     }
 
-    /// What there is to do about a change.
+    /// Whether a change has subscribers, and on which shards.
     public struct Interest: BitwiseCopyable {
         /// The shards that have listeners.
         public internal(set) var shards = ShardSet()
-        /// Somebody listens now.
+        /// The change has subscribers now.
         public internal(set) var hasListeners = false
-        /// Somebody listens, or has left so lately that they may come back and ask for it.
+        /// A subscriber exists, or left so recently that it may reconnect and ask for the change.
         public internal(set) var isWanted = false
     }
 
-    /// Topics that wait for their listeners to come back: 5 MiB of them at most. Over it the one that
-    /// was left first goes.
+    /// The most topics that are kept for returning subscribers (5 MiB). Above the limit, the topic
+    /// that was abandoned first is dropped.
     public static let leftMax = 65_536
 
     private let hashing: KeyHash
@@ -54,10 +55,10 @@ public struct InterestIndex: ~Copyable {
         buckets = HashBuckets()
     }
 
-    /// Topics that somebody listens to.
+    /// The number of topics with subscribers.
     public var count: Int { entries.count - leftCount }
 
-    /// Nobody listens, and nobody is expected back.
+    /// No topic has subscribers or is kept for returning ones.
     public var isEmpty: Bool { entries.count == 0 }
 
     /// A shard has one more subscription of a topic. `seq` is the last change so far.
@@ -141,7 +142,7 @@ public struct InterestIndex: ~Copyable {
         leftCount -= 1
     }
 
-    /// Who wants to hear of a change of this key.
+    /// Looks up the shards that subscribe to changes of this key.
     @inline(__always)
     public func interest(
         in table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer
@@ -156,7 +157,8 @@ public struct InterestIndex: ~Copyable {
         return found
     }
 
-    /// The change after which all of a topic's were written down; nil where they were not.
+    /// The sequence number after which all changes of the topic were recorded; nil if they were not
+    /// recorded.
     public func since(_ topic: Topic) -> UInt64? {
         var since: UInt64? = nil
         let hash = topic.isKey ? topic.hash : nil
@@ -166,14 +168,14 @@ public struct InterestIndex: ~Copyable {
         return since
     }
 
-    /// A change of this key was not written down: nobody can be told of it later.
+    /// Notes that a change of this key was not recorded, so it cannot be replayed to a subscriber.
     public mutating func passOver(
         _ table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer, _ seq: UInt64
     ) {
         unsafe visit(table, hash, key) { unsafe $0.pointee.since = seq }
     }
 
-    /// How many subscriptions hear of a change of this key.
+    /// How many subscriptions receive a change of this key.
     public func listeners(
         of table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer
     ) -> Int {
@@ -182,7 +184,7 @@ public struct InterestIndex: ~Copyable {
         return count
     }
 
-    /// Visits the topics that cover a key, or with no hash a prefix.
+    /// Visits the topics that cover a key. If `hash` is nil, `key` is a prefix.
     @inline(__always)
     private func visit(
         _ table: TableNumber, _ hash: UInt64?, _ key: UnsafeRawBufferPointer,
@@ -281,7 +283,8 @@ struct HashBuckets: ~Copyable {
 
     func mustGrow(_ count: Int) -> Bool { unsafe count > heads.count }
 
-    /// Doubles and answers with the old heads, whose chains the caller puts in and which it frees.
+    /// Doubles the table and returns the old heads. The caller reinserts their chains and frees the
+    /// old array.
     mutating func grow() -> UnsafeMutableBufferPointer<UInt32> {
         let old = unsafe heads
         unsafe heads = .allocate(capacity: old.count * 2)

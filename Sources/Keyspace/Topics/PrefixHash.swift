@@ -1,10 +1,10 @@
 import Invariant
 
-/// The hashes of all beginnings of a key, one after the other.
+/// Hashes all prefixes of a key incrementally.
 ///
-/// A change asks for topics by each length of prefix that somebody listens to in its table. Hashing
-/// each beginning from its start would cost the square of the key's length; this hash goes on from
-/// one byte to the next, a multiplication each. It is seeded as `KeyHash` is, so nobody can choose
+/// A change looks up one topic for each prefix length that has subscribers in its table. Hashing
+/// each prefix from its start would cost the square of the key's length; this hash goes on from one
+/// byte to the next, a multiplication each. It is seeded as `KeyHash` is, so nobody can choose
 /// prefixes that collide.
 public struct PrefixHash: Sendable, BitwiseCopyable {
     private var state: UInt64
@@ -23,7 +23,7 @@ public struct PrefixHash: Sendable, BitwiseCopyable {
         for place in 0..<prefix.count { unsafe add(prefix[place]) }
     }
 
-    /// The hash of the beginning that is one byte longer.
+    /// Extends the hashed prefix by one byte.
     @inline(__always)
     public mutating func add(_ byte: UInt8) {
         state = KeyHash.fold(state ^ UInt64(byte) ^ secret0, secret1)
@@ -32,9 +32,9 @@ public struct PrefixHash: Sendable, BitwiseCopyable {
     public var value: UInt64 { state }
 }
 
-/// Which lengths of prefixes are listened to in each table, and by how many topics.
+/// The prefix lengths that have subscribers in each table, and the number of topics of each length.
 ///
-/// Only tables with such topics take memory. A table that has none is known by one load.
+/// Only tables with such topics take memory. One load shows that a table has none.
 @safe
 struct PrefixLengths: ~Copyable {
     private static let lengths = Key.bytesMax + 1
@@ -102,7 +102,7 @@ struct PrefixLengths: ~Copyable {
         }
     }
 
-    /// The shortest length from `length` on that is listened to, if it is at most `most`.
+    /// The shortest subscribed prefix length in `length...most`.
     @inline(__always)
     func next(_ table: TableNumber, from length: Int, to most: Int) -> Int? {
         let counts = unsafe used[Int(places[Int(table)]) - 1].counts
@@ -118,7 +118,8 @@ struct PrefixLengths: ~Copyable {
         return found <= most ? found : nil
     }
 
-    /// The bits lie behind the counts, in two halves each, so that one allocation holds both.
+    /// The bitmap follows the counts in the same allocation. Each of its words is stored as two
+    /// halves.
     @inline(__always)
     private func bitWord(_ counts: UnsafeMutablePointer<UInt32>, _ word: Int) -> UInt64 {
         let half = unsafe counts + Self.lengths + 2 * word

@@ -1,34 +1,35 @@
 import Invariant
 
-/// What changed lately on this shard, as text: told to listeners once it is safe, and kept for
-/// those who come back and ask for what they missed.
+/// This shard's recent changes, as text. Each is published once it is safe, and kept for
+/// subscribers that reconnect and ask for missed changes.
 ///
-/// A chain of segments. Each change is written once, at the end; the oldest segment goes when all
-/// of them hold more than `bytesMax` and everything in it has been told. So nothing untold is ever
-/// lost, however much one turn changes, and an event larger than the whole bound has a segment of
-/// its own that goes as soon as it was told, and with it what came before.
+/// Changes are appended to a chain of segments. The oldest segment is dropped when the chain
+/// exceeds `bytesMax` and all of that segment's changes are published. So no unpublished change is
+/// lost, however much one turn changes. An event larger than `bytesMax` gets its own segment. Once
+/// that event is published, its segment and all earlier ones are dropped.
 ///
-/// Changes are numbered 1, 2, 3… by themselves: an expiry has no position in the log. Those that
-/// nobody wants to hear of have a number and no text.
+/// Changes have their own sequence numbers 1, 2, 3…, because an expiry has no position in the log.
+/// A change that no subscriber wants gets a number but no text.
 @safe
 public struct RecentChanges: ~Copyable {
-    /// What one change is known by; key and text follow it.
+    /// The header of one change. The key and the text follow it.
     public struct Entry: BitwiseCopyable {
         public internal(set) var seq: UInt64 = 0
         public var stamp: Stamp
-        /// Told when this is safe; 0 is safe with whatever came before it.
+        /// The change is published once this position is safe. With 0, it waits only for earlier
+        /// changes.
         public var position: CommitPosition
         public var hash: UInt64
         public var table: TableNumber
         public var owner: Principal
         /// The shards that had listeners when it happened.
         public var interest: ShardSet
-        /// When it happened, for the measure of how long telling takes.
+        /// When the change happened, for measuring delivery latency.
         public var atNs: UInt64
         public var textCount: UInt32
         public var keyCount: UInt16
         public var kind: Change.Kind
-        /// Earlier changes of its key that it stands for.
+        /// How many earlier changes of the key were conflated into this one.
         public var skipped: UInt32
 
         public init(
@@ -54,7 +55,7 @@ public struct RecentChanges: ~Copyable {
         }
     }
 
-    /// A change where it lies; good until the next `trim`.
+    /// An in-place view of a change. Valid until the next `trim`.
     @safe
     public struct Look {
         public let entry: Entry
@@ -96,11 +97,11 @@ public struct RecentChanges: ~Copyable {
         unsafe spare?.deallocate()
     }
 
-    /// What it takes of the machine.
+    /// The memory in use, in bytes.
     public var bytes: Int { heldBytes + (unsafe spare == nil ? 0 : Self.segmentBytes) }
 
-    /// Adds a change, which gets the next number. The answer is where its key and, behind it, its
-    /// text are to be written.
+    /// Adds a change with the next sequence number. Returns the address where the caller writes the
+    /// key, followed by the text.
     public mutating func append(_ entry: Entry) -> UnsafeMutableRawPointer {
         var entry = entry
         lastSeq += 1
@@ -120,14 +121,14 @@ public struct RecentChanges: ~Copyable {
         return unsafe place + MemoryLayout<Entry>.size
     }
 
-    /// Counts a change that is not written down.
+    /// Counts a change that is not recorded.
     public mutating func passOver() -> UInt64 {
         lastSeq += 1
         return lastSeq
     }
 
-    /// Lets everything go. Changes from now on are not even counted, so no position up to here is
-    /// one to come back to.
+    /// Drops all changes. Later changes are not even counted, so no subscriber can resume from a
+    /// position up to here.
     public mutating func forgetAll() {
         for segment in segments { unsafe segment.base.deallocate() }
         firstSegment += segments.count
@@ -152,7 +153,7 @@ public struct RecentChanges: ~Copyable {
         unsafe segments.append(Segment(base: base, capacity: capacity))
     }
 
-    /// Lets the oldest go that are over the bound and have been told.
+    /// Drops the oldest fully published segments while the size exceeds `bytesMax`.
     public mutating func trim(told seq: UInt64) {
         while heldBytes > bytesMax, let first = segments.first, first.lastSeq <= seq {
             forgottenSeq = first.lastSeq
@@ -172,14 +173,14 @@ public struct RecentChanges: ~Copyable {
     /// Before the first change that is still here.
     public var start: Cursor { Cursor(segment: firstSegment, offset: 0) }
 
-    /// Behind the last change.
+    /// After the last change.
     public var end: Cursor {
         guard let last = segments.last else { return Cursor(segment: firstSegment, offset: 0) }
         return Cursor(segment: firstSegment + segments.count - 1, offset: last.used)
     }
 
-    /// The place behind a change; nil when some of what came after it is not here any more, or it
-    /// has not happened yet.
+    /// The cursor just after change `seq`. Nil if a later change was already dropped, or if `seq`
+    /// is in the future.
     public func cursor(after seq: UInt64) -> Cursor? {
         guard seq >= forgottenSeq, seq <= lastSeq else { return nil }
         guard let place = segments.firstIndex(where: { $0.lastSeq > seq }) else { return end }
@@ -191,7 +192,7 @@ public struct RecentChanges: ~Copyable {
         return cursor
     }
 
-    /// Whether what the cursor points at is still here.
+    /// Whether the cursor's segment is still kept.
     public func holds(_ cursor: Cursor) -> Bool { cursor.segment >= firstSegment }
 
     /// The change at a cursor, or nil behind the last. At the end of a segment the cursor moves to

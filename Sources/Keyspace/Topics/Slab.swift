@@ -1,23 +1,23 @@
 import Glibc
 import Invariant
 
-/// Places of plain data, named by a number, that are taken and given back in any order.
+/// Numbered slots of plain data, allocated and freed in any order.
 ///
-/// The memory grows by doubling and never moves a number, so a number is valid for as long as the
-/// place is taken. A place given back is the next one taken: a quiet shard works in few pages.
-/// Pointers into the slab are good until the next `take`.
+/// The memory grows by doubling. A slot keeps its number until it is freed. The last slot freed is
+/// reused first, so a quiet shard touches few pages. Pointers into the slab are valid until the
+/// next `take`.
 @safe
 public struct Slab<Element: BitwiseCopyable>: ~Copyable {
-    /// No place.
+    /// No slot.
     @inlinable public static var none: UInt32 { UInt32.max }
 
     @usableFromInline var base: UnsafeMutablePointer<Element>
     @usableFromInline var capacity: Int
-    /// Places never taken begin here.
+    /// The first slot that was never used.
     @usableFromInline var untouched = 0
-    /// The first of those given back; each holds the number of the next.
+    /// The head of the free list. Each free slot holds the number of the next.
     @usableFromInline var firstFree = UInt32.max
-    /// Places taken now.
+    /// The number of slots in use.
     public private(set) var count = 0
     public let countMax: Int
 
@@ -32,7 +32,7 @@ public struct Slab<Element: BitwiseCopyable>: ~Copyable {
 
     deinit { unsafe base.deallocate() }
 
-    /// A place that holds `element` now; nil at the bound.
+    /// Stores `element` in a free slot and returns its number; nil at `countMax`.
     public mutating func take(_ element: Element) -> UInt32? {
         let number: UInt32
         if firstFree != UInt32.max {
@@ -62,15 +62,15 @@ public struct Slab<Element: BitwiseCopyable>: ~Copyable {
         unsafe base + Int(number)
     }
 
-    /// One more than the highest number that was ever taken: for walks over all places.
+    /// One more than the highest number that was ever taken: for walks over all slots.
     @inlinable public var reach: Int { untouched }
 
-    /// What it takes of the machine, at most.
+    /// An upper bound on the memory in use, in bytes.
     public var bytes: Int { capacity * MemoryLayout<Element>.stride }
 
     private mutating func grow() {
         let larger = min(capacity * 2, countMax)
-        // The old places are moved, pages and all, by the kernel once they are many.
+        // For a large slab, the kernel remaps the pages instead of copying them.
         let memory = unsafe realloc(base, larger * MemoryLayout<Element>.stride)
         unsafe invariant(memory != nil, "no memory for more places")
         unsafe base = unsafe memory.unsafelyUnwrapped.bindMemory(

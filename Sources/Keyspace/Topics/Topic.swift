@@ -1,7 +1,7 @@
 import Glibc
 
-/// What can be listened to: one key, or all keys of a table that begin with a prefix. The empty
-/// prefix is the whole table.
+/// The target of a subscription: one key, or all keys of a table that begin with a prefix. The
+/// empty prefix is the whole table.
 ///
 /// The bytes are the caller's; the hash is `KeyHash` of a key, `PrefixHash` of a prefix.
 @safe
@@ -30,7 +30,7 @@ public struct Topic {
         unsafe self.init(table, isKey: isKey, hash: hash, bytes)
     }
 
-    /// Whether a change of this key is one of the topic's.
+    /// Whether the topic matches this key.
     public func covers(_ table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer) -> Bool
     {
         guard table == self.table else { return false }
@@ -41,7 +41,7 @@ public struct Topic {
             && Topic.equal(UnsafeRawBufferPointer(rebasing: key[..<bytes.count]), bytes)
     }
 
-    /// Kept with a topic instead of a prefix's length.
+    /// Marks a single-key topic. It is stored in place of the prefix length.
     static let keyMark: UInt16 = 0xFFFF
 
     var mark: UInt16 { unsafe isKey ? Topic.keyMark : UInt16(bytes.count) }

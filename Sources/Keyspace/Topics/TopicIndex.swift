@@ -1,15 +1,15 @@
 import Glibc
 import Invariant
 
-/// What a shard's own connections listen to: topics, and for each its subscriptions.
+/// The topics that this shard's connections subscribe to, each with its subscriptions.
 ///
 /// Both are plain data linked by numbers, so a change finds its listeners without an allocation,
 /// and an idle listener costs a topic and a subscription.
 @safe
 public struct TopicIndex: ~Copyable {
     @safe struct Entry: BitwiseCopyable {
-        /// The topic's bytes, or the address of more than fit: a piece of the heap for each would
-        /// keep what a crowd leaves there from going back.
+        /// The topic's bytes, or a pointer to them if they do not fit. One allocation per topic
+        /// would keep the heap from shrinking after many clients have left.
         var text: InlineArray<3, UInt64> = [0, 0, 0]
         var next: UInt32
         var table: TableNumber
@@ -41,7 +41,7 @@ public struct TopicIndex: ~Copyable {
             }
         }
 
-        /// Where the bytes of the topic at this place are, until its slab grows.
+        /// The bytes of this entry's topic. Valid until the slab grows.
         @inline(__always)
         static func bytes(_ entry: UnsafeMutablePointer<Entry>) -> UnsafeRawBufferPointer {
             let count = unsafe Int(entry.pointee.byteCount)
@@ -58,7 +58,7 @@ public struct TopicIndex: ~Copyable {
         }
     }
 
-    /// One stream's listening to one topic.
+    /// One stream's subscription to one topic.
     @safe public struct Subscription: BitwiseCopyable {
         fileprivate var topic: UInt32
         fileprivate var next: UInt32
@@ -66,7 +66,7 @@ public struct TopicIndex: ~Copyable {
         /// The stream, and its next subscription.
         public var stream: UInt32
         public var nextOfStream: UInt32
-        /// The listener's business.
+        /// For the caller's use; the index does not interpret these.
         public var state: UInt32
         public var note: UnsafeMutableRawPointer?
     }
@@ -94,8 +94,7 @@ public struct TopicIndex: ~Copyable {
         unsafe subscriptions.place(number)
     }
 
-    /// Adds a subscription; nil when there are as many as there may be. `note` and `state` are the
-    /// caller's.
+    /// Adds a subscription; nil at the limit. `note` and `state` are the caller's.
     public mutating func subscribe(_ topic: Topic, _ stream: UInt32) -> UInt32? {
         let mark = topic.mark
         var place = unsafe find(topic.hash, topic.table, mark, topic.bytes)
@@ -183,9 +182,8 @@ public struct TopicIndex: ~Copyable {
 
     // MARK: Finding listeners
 
-    /// Writes the numbers of all topics that a change of this key is one of into `found`: the key's
-    /// own, then prefixes from the shortest on. Answers how many; never more than `found` has
-    /// room for, which is `matchesMax`.
+    /// Writes the numbers of all topics that match this key into `found`: the key's own topic, then
+    /// prefixes, shortest first. Returns their count. `found` must have room for `matchesMax`.
     public func match(
         _ table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer,
         into found: UnsafeMutablePointer<UInt32>

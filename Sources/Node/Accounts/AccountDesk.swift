@@ -56,7 +56,7 @@ enum LoginAnswer: Equatable {
     case notRenewed
     case loggedOut
     case user(Account)
-    /// A page of them, as JSON.
+    /// A page of users, as JSON.
     case users([UInt8])
     case noSuchUser
     /// 401.
@@ -118,7 +118,7 @@ enum LoginForm: UInt8 {
     var steps: [UInt64: DeskStep] = [:]
     var lastStep: UInt64 = 1 << 62
     var ready: [(asker: UInt64, answer: LoginAnswer)] = []
-    /// Of logins that are pending and did not come by `/auth`.
+    /// The forms of pending logins that did not come through `/auth`.
     private var forms: [UInt64: LoginForm] = [:]
     private var failures = FailedLogins()
     private var pool: WorkerPool?
@@ -221,8 +221,8 @@ enum LoginForm: UInt8 {
         return nil
     }
 
-    /// A new account to be written to the store, if it has none of that name yet. Asked for until it
-    /// says nil after each `login` and each wake-up.
+    /// The next new account to store, unless the store already has that name. Call this after each
+    /// `login` and each wake-up until it returns nil.
     mutating func nextToStore() -> DeskRecord? {
         if let record = records.popLast() { return record }
         guard let (attempt, account) = logins.nextToStore() else { return nil }
@@ -315,7 +315,7 @@ enum LoginForm: UInt8 {
         min(max(1, settings.jwtExpirationMs / 1000), Token.lifetimeMaxS)
     }
 
-    /// How long a login can be renewed after the last time.
+    /// How long a login stays renewable after its last renewal.
     static let refreshLifetimeS: UInt64 = 30 * 86_400
 
     private func token(

@@ -5,9 +5,10 @@ import Identity
     var authenticator: TokenAuthenticator
     let keyRing: KeyRing
     let usage: UsageBook
-    /// With `DATABASE_URL`. It then gets accounts, API keys and usage in place of the node's own tables.
+    /// Set with `DATABASE_URL`. Accounts, API keys and usage then go to the database instead of the
+    /// node's own tables.
     let database: DatabaseExchange?
-    /// When the shard next sends what it has counted to the records.
+    /// When the shard next saves its usage counts.
     var usageDueMs: UInt64?
     let trustedProxies: TrustedProxies
     /// Counts requests against `--rate`.
@@ -16,9 +17,10 @@ import Identity
     let desk: UnsafeMutablePointer<AccountDesk>?
     /// Only with `--token-keys`.
     let signatures: UnsafeMutablePointer<SignatureChecks>?
-    /// In a cluster: the serials of the accounts that keep the home here until they are stored.
+    /// In a cluster: the serials of accounts that are being stored. This node stays the cluster's
+    /// home until they are stored.
     var storedAtHome: Set<UInt64> = []
-    /// The desk's answers of this moment are refusals for want of a majority.
+    /// Set while the desk's answers are refusals because the cluster has no majority.
     var lacksMajority = false
 
     init(_ start: ShardStart) {

@@ -14,7 +14,7 @@ struct DeskRecord {
     var ttlMs: Int64 = 0
 }
 
-/// What is asked of the desk besides logins.
+/// A request to the desk other than a login.
 enum AccountOrder: BitwiseCopyable {
     case logOut(LogOut)
     /// A refresh token that verified.
@@ -23,14 +23,14 @@ enum AccountOrder: BitwiseCopyable {
     case change(UserName, Account.State)
 }
 
-/// The asker's own login ends, or all of the user's.
+/// Ends the client's own login, or all logins of the user.
 struct LogOut: BitwiseCopyable {
     let login: Identifier
     let user: Identifier
-    /// When the login's token ends by itself.
+    /// When the login's token expires.
     let expiresAtS: UInt64
     let everywhere: Bool
-    /// `LoginEnds.changes` when the token was still believed.
+    /// The value of `LoginEnds.changes` when the token was accepted.
     let endsSeen: Int
 }
 
@@ -38,7 +38,7 @@ struct LogOut: BitwiseCopyable {
 enum DeskStep {
     /// The account takes effect. Its logins end, unless it was made active.
     case adopt(Account, asker: UInt64)
-    /// The answer that waited for it.
+    /// Sends the answer that waited for the record.
     case answer(LoginAnswer, asker: UInt64)
 }
 
@@ -106,8 +106,8 @@ extension AccountDesk {
         store(end, nowS: nowS, then: answer, asker: asker)
     }
 
-    /// The end of all logins of a user, if it came while this request to log out was on its way. Ending
-    /// them again would date the user's next token a second further into the future.
+    /// Finds a revocation of all the user's logins that happened while this logout was in flight.
+    /// Revoking them again would date the user's next token a second further into the future.
     private func endOfAll(_ asked: LogOut) -> EndedLogins.End? {
         var seen = asked.endsSeen
         for case .login(let end) in settings.shared.ends.takeNew(since: &seen) ?? [] {
@@ -119,7 +119,7 @@ extension AccountDesk {
     private mutating func store(
         _ end: EndedLogins.End, nowS: UInt64, then answer: LoginAnswer, asker: UInt64
     ) {
-        // The end of all logins has to outlast the longest token.
+        // A revocation of all logins must be kept until the longest-lived token has expired.
         var keptS = Token.lifetimeMaxS + Token.clockSkewMaxS
         if case .one(_, let untilS) = end { keptS = untilS - nowS }
         var key: [UInt8] = []
@@ -141,8 +141,8 @@ extension AccountDesk {
                 ttlMs: ttlMs))
     }
 
-    /// A record of the desk's own is in the store, or was refused by it. False: it is an account that
-    /// `Logins` has made.
+    /// Runs the next step after the store has written or refused one of the desk's records. False:
+    /// the serial belongs to an account that `Logins` created.
     mutating func stepEnded(_ serial: UInt64, isStored: Bool, nowMs: UInt64) -> Bool {
         guard let step = steps.removeValue(forKey: serial) else { return false }
         switch step {
@@ -177,7 +177,7 @@ extension AccountDesk {
 }
 
 extension Account {
-    /// As its user sees it.
+    /// The account as JSON, for its own user.
     var shownToUser: [UInt8] {
         let address = email.map { "\"\(String(decoding: $0.text, as: UTF8.self))\"" } ?? "null"
         return Array(
@@ -187,7 +187,7 @@ extension Account {
             """.utf8)
     }
 
-    /// The admin is in no store.
+    /// The admin's account as JSON. The admin has no stored record.
     static var shownAdmin: [UInt8] {
         Array(
             """
@@ -196,7 +196,7 @@ extension Account {
             """.utf8)
     }
 
-    /// As the admin sees it. Names need no escapes.
+    /// The account as JSON, for the admin. Names need no escapes.
     var shown: [UInt8] {
         var text = Array("{\"name\":\"\(name.text)\",\"id\":\"\(id.text)\",\"is_active\":".utf8)
         text += Array((state == .active ? "true" : "false").utf8)

@@ -3,7 +3,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// Who a stream or a WebSocket speaks for, and until when that is believed.
+/// The identity of a stream or a WebSocket, and when it expires.
 struct Credential: BitwiseCopyable {
     var asker = Asker.nobody
     /// In milliseconds since 1970.
@@ -11,10 +11,10 @@ struct Credential: BitwiseCopyable {
     /// The lower half of the login's identifier, which is random.
     var login: UInt64 = 0
 
-    /// How long before its end a client is asked to renew it.
+    /// How long before the credential expires the client is asked to renew it.
     static let noticeMs: Int64 = 30_000
 
-    /// Who asks, as of now: nobody, once the token has ended.
+    /// The current identity; `.nobody` once the token has expired.
     func asker(atMs nowMs: Int64) -> Asker { nowMs < endsAtMs ? asker : .nobody }
 
     /// Whether `end` revokes this credential.
@@ -30,8 +30,8 @@ struct Credential: BitwiseCopyable {
 }
 
 extension Shard {
-    /// Who opens a stream or a WebSocket: by a field, or by `?access_token=` where a browser can set none.
-    /// A credential that is not in force is nobody's.
+    /// Authenticates a new stream or WebSocket by a header field, or by `?access_token=` where a
+    /// browser cannot set one. An invalid credential counts as anonymous.
     mutating func credential(
         _ line: Line, _ request: borrowing Request, token: UnsafeRawBufferPointer?
     ) -> Credential {

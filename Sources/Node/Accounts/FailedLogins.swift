@@ -15,7 +15,7 @@ struct FailedLogins {
     private var lines = 0
     private var unlisted = 0
 
-    /// When the line that counts the rest is due; nil if there is no rest.
+    /// When the summary of unlogged failures is due; nil if there are none.
     var dueMs: UInt64? { unlisted > 0 ? startMs + Self.spanMs : nil }
 
     /// Whether this failure gets a line of its own. Call `takeRest` first, so that the count of a

@@ -1,21 +1,21 @@
 import Keyspace
 import Machine
 
-/// The lists of topics that credentials in use have, numbered once for all shards. Equal lists have one
+/// Numbers the topic lists of the credentials in use, once for all shards. Equal lists share a
 /// number, so a token that is renewed every hour adds nothing.
 ///
-/// A list is kept until the last of its tokens has ended. Numbers are not given again for as long as they
-/// last, so a number that somebody still holds never comes to mean another list.
+/// A list is kept until its last token has expired. Numbers are not reused until they run out, so a
+/// stale number does not refer to another list.
 final class GrantRegistry: Sendable {
-    /// Beyond this limit, tokens with further lists are refused until others have ended.
+    /// Beyond this limit, tokens with new lists are refused until other tokens have expired.
     static let bytesMax = 256 << 20
-    /// What a list takes beside its topics.
+    /// The memory that a list uses in addition to its topics.
     private static let overheadBytes = 160
 
     private struct Kept {
         let grants: Grants
         var endsAtS: UInt64
-        /// API keys with this list. They have no end that is known in advance.
+        /// How many API keys have this list. Their lifetime is not known in advance.
         var keyCount = 0
     }
 
@@ -24,7 +24,7 @@ final class GrantRegistry: Sendable {
         var lists: [GrantsNumber: Kept] = [:]
         var last: GrantsNumber = 0
         var bytes = 0
-        /// When the lists are next looked through for ones whose tokens have ended.
+        /// The number of lists that triggers the next sweep for expired ones.
         var sweepAtCount = 1024
     }
 
@@ -77,7 +77,7 @@ final class GrantRegistry: Sendable {
     }
 }
 
-/// One shard's copies of the lists it has met lately, so that a check takes no lock.
+/// One shard's cache of recently used topic lists, so that a check takes no lock.
 @safe struct GrantCopies: ~Copyable {
     private static let placesMax = 1024
 
@@ -100,8 +100,8 @@ final class GrantRegistry: Sendable {
         unsafe places.deallocate()
     }
 
-    /// The packed topics of a list, good until the next call. A list whose tokens have all ended names
-    /// nothing.
+    /// The packed topics of a list, valid until the next call. Empty if all tokens with this list
+    /// have expired.
     @inline(__always)
     mutating func topics(_ number: GrantsNumber) -> UnsafeRawBufferPointer {
         let place = unsafe places + Int(number) & (Self.placesMax - 1)

@@ -3,10 +3,12 @@ import Identity
 import Keyspace
 import Machine
 
-/// The API keys of the node, for all shards. Found by digest, so the keys themselves are nowhere.
+/// The node's API keys, shared by all shards. They are looked up by digest, so the keys themselves
+/// are never stored.
 ///
-/// A shard asks here for a key that it has not met, and remembers the answer as it does with tokens. A key
-/// that is deleted is an `EarlyEnd`: every shard forgets it before it serves the next request.
+/// A shard looks up an unknown key here and caches the result, as it does with tokens. Deleting a
+/// key is an `EarlyEnd`: every shard drops the key from its cache before it serves the next
+/// request.
 final class KeyRing: Sendable {
     /// Each takes about 400 bytes; lists of topics are counted by `GrantRegistry`.
     static let keysMax = 1_000_000
@@ -14,7 +16,7 @@ final class KeyRing: Sendable {
 
     struct Found {
         let key: StoredKey
-        /// Of the key's lists of topics; 0: it has none.
+        /// The number of the key's topic lists; 0 if it has none.
         let topics: GrantsNumber
     }
 
@@ -29,7 +31,8 @@ final class KeyRing: Sendable {
         var keys: [Identifier: Kept] = [:]
         var idByDigest: [Digest: Identifier] = [:]
         var idsOfUser: [Identifier: [Identifier]] = [:]
-        /// Keys that are being stored, so that a user can't make more at once than there may be.
+        /// Counts the keys that are being stored, so that concurrent requests can't exceed a user's
+        /// limit.
         var reserved: [Identifier: Int] = [:]
         /// Users who may not log in.
         var shutOut: Set<Identifier> = []
@@ -47,8 +50,8 @@ final class KeyRing: Sendable {
 
     // MARK: Asking
 
-    /// The key that has this digest; nil also if its time is over or its user is shut out, or if there is no
-    /// room for its topics.
+    /// The key with this digest. Also nil if the key has expired, its user is disabled, or there is
+    /// no room for its topics.
     func find(_ digest: Digest, nowMs: UInt64) -> Found? {
         state.withLock { state in
             guard let id = state.idByDigest[digest], let kept = state.keys[id],
@@ -80,7 +83,7 @@ final class KeyRing: Sendable {
 
     // MARK: Making and deleting
 
-    /// Keeps a place for a key that is about to be stored. Then comes `adopt`, or `release`.
+    /// Reserves room for a key that is about to be stored. Call `adopt` or `release` afterwards.
     func reserve(for user: Identifier) -> Bool {
         state.withLock { state in
             let under = state.reserved[user] ?? 0
@@ -101,7 +104,8 @@ final class KeyRing: Sendable {
         state.reserved[user] = left > 0 ? left : nil
     }
 
-    /// Takes a key that the store has: just made, at start, or from another node.
+    /// Adds a stored key: one that was just created, loaded at start, or received from another
+    /// node.
     func adopt(_ key: StoredKey, isReserved: Bool = false) {
         state.withLock { state in
             if isReserved { Self.release(key.user, &state) }
@@ -116,8 +120,8 @@ final class KeyRing: Sendable {
         }
     }
 
-    /// Takes a user's key away. It opens nothing from now on, except to shards that have met it: the caller
-    /// tells them. nil: the user has no such key.
+    /// Removes a user's key. Shards that have cached it still accept it, so the caller must notify
+    /// them. nil: the user has no such key.
     func remove(_ id: Identifier, of user: Identifier) -> StoredKey? {
         state.withLock { state in
             guard let kept = state.keys[id], kept.key.user == user else { return nil }
@@ -137,7 +141,7 @@ final class KeyRing: Sendable {
         if let user { _ = remove(id, of: user) }
     }
 
-    /// A user may log in, or may not any more.
+    /// Enables or disables all keys of a user.
     func admit(_ user: Identifier, _ isActive: Bool) {
         state.withLock { state in
             if isActive { state.shutOut.remove(user) } else { state.shutOut.insert(user) }
@@ -164,7 +168,7 @@ final class KeyRing: Sendable {
         }
     }
 
-    /// Keys whose last use the store doesn't know yet.
+    /// Keys whose time of last use is not stored yet.
     func takeUnsaved(most: Int) -> [StoredKey] {
         state.withLock { state in
             let ids = state.toSave.prefix(most)

@@ -2,36 +2,36 @@ import Identity
 import Machine
 import Synchronization
 
-/// Credentials that are not believed any more, though they have not expired.
+/// A revocation of credentials that have not expired yet.
 enum EarlyEnd: Equatable {
     case login(EndedLogins.End)
     /// An API key was deleted.
     case key(Identifier)
-    /// One of the keys in `--token-keys` was withdrawn. Nobody notes which key has signed what, so all
-    /// tokens of the application are verified again.
+    /// One of the keys in `--token-keys` was withdrawn. The node does not track which key signed
+    /// which token, so all application tokens are verified again.
     case applicationKey
 }
 
-/// The logins that have ended before their tokens did, for all shards of the node.
+/// The logins that were revoked before their tokens expired, shared by all shards.
 ///
-/// An end takes effect at once: a shard reads `changes` before it accepts a credential or delivers
-/// an event, so it sees every end that was acknowledged. Shards ask at each token, which is one
-/// load, and look at what ended only when the number has changed.
+/// A revocation takes effect at once: a shard reads `changes` before it accepts a credential or
+/// delivers an event, so it sees every acknowledged revocation. This costs one load per token. A
+/// shard reads the revocations only when the counter has changed.
 final class LoginEnds: Sendable {
-    /// A shard that missed more forgets all credentials that it had verified.
+    /// A shard that misses more revocations than this clears its cache of verified credentials.
     private static let recentMax = 4096
 
     private struct State: ~Copyable {
         var ended = EndedLogins()
         var recent: [EarlyEnd] = []
-        /// Ends before those in `recent`.
+        /// How many revocations were dropped from `recent`.
         var forgotten = 0
     }
 
     private let state = Guarded(State())
     private let count = Atomic<Int>(0)
 
-    /// Grows with every end.
+    /// Increases with every revocation.
     var changes: Int { count.load(ordering: .acquiring) }
 
     func isInForce(_ claims: Claims) -> Bool {
@@ -42,7 +42,7 @@ final class LoginEnds: Sendable {
         state.withLock { $0.ended.issueTimeS(for: user, nowS: nowS) }
     }
 
-    /// Ends a login, or all logins of a user. The result is to be stored.
+    /// Revokes one login, or all logins of a user. The caller must store the result.
     func end(login: Identifier?, of user: Identifier, nowS: UInt64, lifetimeS: UInt64)
         -> EndedLogins.End
     {
@@ -56,7 +56,7 @@ final class LoginEnds: Sendable {
         }
     }
 
-    /// Takes an end from the store.
+    /// Applies a revocation from the store.
     func apply(_ end: EndedLogins.End) {
         state.withLock { state in
             state.ended.apply(end)
@@ -87,7 +87,8 @@ final class LoginEnds: Sendable {
         count.store(state.forgotten + state.recent.count, ordering: .releasing)
     }
 
-    /// What has ended since `seen`, which is brought up to date; nil: more than is remembered.
+    /// Returns the revocations since `seen` and advances `seen`. nil: some of them were already
+    /// dropped.
     func takeNew(since seen: inout Int) -> [EarlyEnd]? {
         state.withLock { state in
             let from = seen - state.forgotten

@@ -3,8 +3,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// A change of somebody's API keys that is on its way to the store. The code that gets the store's
-/// answer frees it.
+/// A pending write of a user's API key. The code that gets the store's answer frees it.
 struct KeyChange {
     let key: StoredKey
     /// The key itself, which is shown once; nil: the key is deleted.
@@ -61,7 +60,7 @@ extension Shard {
         }
     }
 
-    /// `DELETE /apikeys/{id}`: the key opens nothing from now on, open streams included.
+    /// `DELETE /apikeys/{id}`: revokes the key at once, also for open streams.
     mutating func routeKeyDeletion(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
@@ -95,7 +94,7 @@ extension Shard {
 
     // MARK: The store
 
-    /// Stores when keys were last used: once an hour for each, and only for a key that is still there.
+    /// Stores when each key was last used: once an hour, and only if the key still exists.
     mutating func saveKeyUses() {
         // In a cluster this write could overtake a deletion on another node, and bring the key back.
         if isInCluster { return }
@@ -134,7 +133,7 @@ extension Shard {
         if !isPosted { unsafe keyChanged(ticket, place, .serviceUnavailable) }
     }
 
-    /// The store has the change, or has refused it.
+    /// Called when the store has written or refused the change.
     mutating func keyChanged(
         _ ticket: UInt64, _ place: UnsafeMutablePointer<KeyChange>, _ status: HTTPStatus
     ) {
@@ -157,7 +156,7 @@ extension Shard {
             }
         }
         guard isDone else {
-            // It is still in the store, and would be back after a restart.
+            // The key is still in the store, and would be back after a restart.
             accounts.keyRing.adopt(change.key)
             return deliverStoreBusy(ticket)
         }

@@ -4,7 +4,7 @@ import Machine
 import Wire
 
 extension Message {
-    /// Something for the desk that is no login.
+    /// A request to the desk other than a login.
     struct Order {
         var kind = Kind.order
         var ticket: UInt64
@@ -12,7 +12,7 @@ extension Message {
     }
 }
 
-/// What people do with their own account, and the admin with everybody's.
+/// Routes with which users manage their own account, and the admin manages all accounts.
 extension Shard {
     // MARK: One's own
 
@@ -69,7 +69,8 @@ extension Shard {
             line, shape)
     }
 
-    /// `POST /password` `{"secret":…,"new_secret":…}`: the answer has a token; all others end.
+    /// `POST /password` `{"secret":…,"new_secret":…}`: replies with a new token and revokes all
+    /// earlier ones.
     mutating func routePassword(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
@@ -151,9 +152,10 @@ extension Shard {
     }
 }
 
-/// Bodies of a few members that are flags or secrets.
+/// Parses small request bodies whose members are flags or secrets.
 enum AccountBody {
-    /// The one member that the body has; nil: it has another, or its value is neither true nor false.
+    /// The value of the body's only member, `name`. nil: the body has another member, or the value
+    /// is not a boolean.
     static func flag(_ name: StaticString, in body: UnsafeRawBufferPointer) -> Bool? {
         var members = unsafe JSONMembers(body)
         var found: Bool?
@@ -207,7 +209,7 @@ enum AccountBody {
         }
     }
 
-    /// Each byte of a secret may be written as six.
+    /// JSON may escape each byte of a secret as six characters.
     static var secretTextBytesMax: Int { 6 * Secret.bytesMax + 2 }
 
     static func number(_ text: RawSpan) -> Int? {

@@ -13,9 +13,9 @@ extension Message {
         var address: IPAddress
         var nameCount: UInt32
         var secretCount: UInt32
-        /// Behind the secret another, for an account that changes it.
+        /// The length of the new secret in a password change. It follows the current secret.
         var newSecretCount: UInt32
-        /// And behind that an e-mail address.
+        /// The length of the e-mail address, which follows the secrets.
         var emailCount: UInt32
         var form: LoginForm
         /// Whether an unknown name is refused. Otherwise the login creates the account.
@@ -117,8 +117,8 @@ extension Shard {
         }
     }
 
-    /// Whether a request may create an account: everybody's with `--signup open`, else the admin's, and in
-    /// local mode those of the node's own user.
+    /// Whether a request may create an account. With `--signup open` anybody may. Otherwise only
+    /// the admin may, and in local mode the OS user who runs the node.
     mutating func maySignUp(_ line: Line, _ request: borrowing Request) -> Bool {
         switch settings.signup {
         case .open: return true
@@ -291,7 +291,7 @@ extension Shard {
             serial, isStored: status == .created, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
         readLogins()
-        // One record may follow from another: a user who may not log in has all their logins ended.
+        // Storing one record may produce another: disabling a user revokes all their logins.
         storeAccounts()
     }
 

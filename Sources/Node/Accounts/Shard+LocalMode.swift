@@ -5,13 +5,15 @@ import Wire
 /// Who may create accounts without the admin.
 enum Signup { case open, local, closed }
 
-/// Local mode: only this machine reaches the node, and it has no `ADMIN_PASSWORD`. It is one person's, and
-/// what they do on their own machine needs no setting up.
+/// Local mode: only this machine can reach the node, and there is no `ADMIN_PASSWORD`. The node
+/// serves one person, whose local requests need no setup.
 extension Shard {
-    /// Whether a request comes from the node's own user, on this machine, and from no web page of others.
+    /// Whether a request comes from the OS user who runs the node, on this machine, and not from a
+    /// foreign web page.
     ///
-    /// The address does not say so: a proxy on this machine passes strangers on, and nginx's usual lines
-    /// for WebSocket name neither them nor the host that they asked for. But its process is another user's.
+    /// The peer address is not enough: a local proxy forwards remote clients, and nginx's usual
+    /// WebSocket configuration passes on neither their address nor the requested host. But the
+    /// proxy runs as another user.
     mutating func isLocal(_ line: Line, _ request: borrowing Request) -> Bool {
         guard settings.isLocalMode, !isForwarded(request),
             let host = unsafe request.field(.host), unsafe Self.isThisMachine(host.bytes)
@@ -44,7 +46,7 @@ extension Shard {
             || name.equals("[::1]")
     }
 
-    /// Asked of the kernel once for each connection.
+    /// Asks the kernel once per connection and caches the result.
     mutating func isOwnUser(_ line: Line) -> Bool {
         if line.flags.isDisjoint(with: [.ownUser, .otherUser]) {
             let isOwn = PeerUser.isOwn(transport.fd(of: line))

@@ -21,7 +21,7 @@ extension Shard {
         }
     }
 
-    /// For a command of several writes, which must not stop after some: whether all of them fit.
+    /// Whether all writes of a command fit the quota. The command must not stop halfway.
     mutating func fitsQuota(keys: Int, bytes: Int, _ asker: Asker) -> Bool {
         settings.quota?.allows(Quota.Amount(keys: keys, bytes: bytes), for: asker.principal) ?? true
     }

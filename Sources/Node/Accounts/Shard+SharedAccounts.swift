@@ -29,7 +29,7 @@ extension Shard {
         }
     }
 
-    /// Sends the desk's reply. One that reports a change waits for the other nodes.
+    /// Sends the desk's reply. A reply that reports a change waits for the other nodes.
     mutating func sendShared(_ reply: LoginReply, for answer: LoginAnswer, to asker: LoginAsker) {
         switch answer {
         case .busy where accounts.lacksMajority: refuse(asker, Self.noMajority)

@@ -7,10 +7,11 @@ import Wire
 /// `POST /signup`, `/login` and `/token/refresh`: accounts with an e-mail address, and logins that renew.
 /// They go to the same desk as `POST /auth/{user}`.
 extension Shard {
-    /// No body of these routes is longer.
+    /// The longest body that these routes accept.
     private static var bodyBytesMax: Int { 16 * 1024 }
 
-    /// The body as bytes of its own. nil: it is no JSON, or too long, and the reply has been sent.
+    /// A copy of the body. nil: the body is not JSON or is too long, and the error reply has been
+    /// sent.
     mutating func accountBody(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, bytesMax: Int
     ) -> [UInt8]? {

@@ -3,12 +3,12 @@ import Keyspace
 import Machine
 import Wire
 
-/// `/usage`, `/usage/stats`, and the counts behind them. A user's history is a record of the node's own.
+/// `/usage`, `/usage/stats`, and the counts behind them. A user's history is an internal record.
 extension Shard {
     /// Users whose counts are sent to their records in one turn.
     private static var savedPerTurn: Int { 64 }
 
-    /// Counts a request of `/v1`, where the key is.
+    /// Counts a `/v1` request on the key's shard.
     mutating func countUse(_ work: TableWork, _ outcome: Outcome) {
         var counts = UsageCounts()
         switch (outcome.status.rawValue < 400, work.kind) {
@@ -86,12 +86,13 @@ extension Shard {
         return true
     }
 
-    /// A record has the counts that were sent to it.
+    /// Called when counts have been added to their usage record.
     mutating func usageSaved() {
         if accounts.usage.arrived(), acceptsNoMoreRequests { unsafe state.pointee.wakeAll() }
     }
 
-    /// The shard drains: what was counted is sent now, and the shards wait for each other until it is kept.
+    /// Saves all counts when the shard drains. The shards wait for each other until the counts are
+    /// stored.
     mutating func closeUsage() {
         if !isLoading { _ = saveUsage(most: .max) }
         accounts.usageDueMs = nil
@@ -99,7 +100,7 @@ extension Shard {
         unsafe state.pointee.wakeAll()
     }
 
-    /// At the record's shard.
+    /// Adds counts to a usage record. Runs on the record's shard.
     mutating func addUse(_ work: TableWork, _ asked: Command) -> Outcome {
         var command = asked
         guard let counts = unsafe UsageCounts(encoded: Array(work.value)) else {
@@ -160,7 +161,7 @@ extension Shard {
         }
     }
 
-    /// At the record's shard: what it has, and what no record has yet.
+    /// Returns the stored history plus the unsaved counts. Runs on the record's shard.
     mutating func showUsage(_ work: TableWork, _ key: Key) -> Outcome {
         var history = usage(key)
         var extras = AnswerExtras(noStore: true)

@@ -3,13 +3,14 @@ import Identity
 import Machine
 import Wire
 
-/// Signatures with public keys (RS256, ES256, EdDSA), checked by a worker. One takes 20 to 200 microseconds, and
-/// anybody can send tokens: on the shard, a few thousand of them a second would leave no time for others.
+/// Checks public-key signatures (RS256, ES256, EdDSA) on a worker. A check takes 20 to 200
+/// microseconds, and anybody can send tokens. On the shard, a few thousand checks a second would
+/// starve other clients.
 ///
-/// A request whose token this shard has not met waits in its connection's input. The worker's verdict is kept
-/// until the request is looked at again; then `TokenCache` remembers who the token speaks for.
+/// A request with an uncached token waits in its connection's input. The worker's result is kept
+/// until the request is retried. Then `TokenCache` caches the token's identity.
 @safe struct SignatureChecks: ~Copyable {
-    /// Tokens of this shard that the worker has at once. Requests with further ones wait for these.
+    /// The most checks that this shard has in flight. Requests with further tokens wait.
     static let inFlightMax = 64
 
     private let pool: WorkerPool
@@ -36,7 +37,7 @@ import Wire
         inFlight += 1
     }
 
-    /// The next token that was checked, and the connection that waits for it.
+    /// The finished checks, each with its token and the connection that waits for it.
     @inline(__always)
     mutating func drain() -> UnsafeMutablePointer<Job>? { unsafe inbox.drain() }
 
@@ -75,7 +76,7 @@ import Wire
     }
 }
 
-/// What the worker has found, until the requests that asked are served.
+/// The worker's results, kept until the waiting requests are served.
 struct SignatureVerdicts {
     /// Twice as many as can be in flight.
     private static let countMax = 2 * SignatureChecks.inFlightMax
@@ -97,7 +98,7 @@ struct SignatureVerdicts {
         next = (next + 1) % Self.countMax
     }
 
-    /// Other keys are in force.
+    /// Drops all results, because the public keys have changed.
     mutating func forget() {
         verdicts = []
         next = 0
@@ -155,7 +156,7 @@ extension Shard {
         return nil
     }
 
-    /// Takes what the worker has checked, and goes on with the requests that waited for it.
+    /// Collects the worker's results and resumes the requests that waited for them.
     mutating func takeCheckedSignatures() {
         guard let checks = unsafe accounts.signatures, var next = unsafe checks.pointee.drain()
         else { return }

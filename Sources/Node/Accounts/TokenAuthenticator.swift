@@ -17,9 +17,9 @@ enum Caller: Equatable {
         var rights: Asker.Rights = []
         if !principal.scopes.contains(.read) { rights.insert(.readsNothing) }
         if !principal.scopes.contains(.write) { rights.insert(.writesNothing) }
-        // The admin's key for everyday work is no admin.
+        // An API key of the admin without the admin scope has no admin rights.
         if principal.user == .admin, !principal.scopes.contains(.admin) { rights.insert(.plain) }
-        // A token with a list of topics is for those only, not for all records without an owner.
+        // A token with a topic list grants only those topics, not all records without an owner.
         if principal.scopes.contains(.admin) {
             rights = principal.topics == 0 ? [.admin, .ownerless] : .admin
         }
@@ -29,10 +29,10 @@ enum Caller: Equatable {
     }
 }
 
-/// Why a credential counts for nobody.
+/// Why a credential is not accepted.
 enum TokenFault { case missing, expired, notOurs, noAdmin, noKey, ended, tooManyTopics }
 
-/// What all shards share of credentials.
+/// The credential state that all shards share.
 struct SharedCredentials: Sendable {
     let ends = LoginEnds()
     let grants: GrantRegistry
@@ -53,7 +53,8 @@ struct TokenAuthenticator: ~Copyable {
     /// Tokens cached per shard. Each takes 521 bytes, which the kernel provides only when they are
     /// used.
     static let cachedTokensMax = 4096
-    /// Tokens of login services are long: 8 KiB each, which the kernel provides as they come.
+    /// Tokens of login services are long. Each entry takes 8 KiB, which the kernel provides on
+    /// first use.
     private static let cachedLongTokensMax = 512
 
     private let verifier: TokenVerifier
@@ -65,11 +66,11 @@ struct TokenAuthenticator: ~Copyable {
     private let shared: SharedCredentials
     private var cache: TokenCache
     private var longTokens: TokenCache
-    /// The lists of topics that this shard has met.
+    /// This shard's cache of topic lists.
     var grants: GrantCopies
     private var endsSeen = 0
     private var endsTaken = 0
-    /// The API key whose use was noted last, and when the next use is.
+    /// The API key whose use was recorded last, and when to record its use again.
     private var usedKey = OwnerNumbers.nobody
     private var usedAgainS: UInt64 = 0
     /// A user that the node did not know before this token, until `takeNewOwner` is called.
@@ -142,17 +143,18 @@ struct TokenAuthenticator: ~Copyable {
         return verified(token, nowS: nowS, owners: owners)
     }
 
-    /// How many logins have ended before their tokens did.
+    /// How many logins were revoked before their tokens expired.
     @inline(__always)
     var ends: Int { shared.ends.changes }
 
     /// A login has ended on another node.
     func apply(_ end: EndedLogins.End) { shared.ends.apply(end) }
 
-    /// Whether logins have ended whose streams `takeEnds` has not yet brought to their end.
+    /// Whether there are revocations that `takeEnds` has not returned yet. Their streams are still
+    /// open.
     var hasEnds: Bool { shared.ends.changes != endsTaken }
 
-    /// The logins that have ended since the last call; nil: more than are remembered.
+    /// The revocations since the last call. nil: some of them were already dropped.
     mutating func takeEnds() -> [EarlyEnd]? { shared.ends.takeNew(since: &endsTaken) }
 
     @inline(never)
@@ -173,7 +175,7 @@ struct TokenAuthenticator: ~Copyable {
         }
     }
 
-    /// Why `caller` found nobody in what it was given.
+    /// Why `caller` did not accept these header values.
     func fault(authorization: RawSpan?, apiKey: RawSpan?, nowS: Int64) -> TokenFault {
         if apiKey != nil { return .noKey }
         guard let authorization,
@@ -189,7 +191,7 @@ struct TokenAuthenticator: ~Copyable {
         case .refused(.expired): return .expired
         case .valid(let claims):
             if !shared.ends.isInForce(claims) { return .ended }
-            // What it says is true, but of another node.
+            // The token is valid, but for another node.
             return claims.subject == .admin && !hasAdmin ? .noAdmin : .notOurs
         case .refused: break
         }
@@ -212,7 +214,8 @@ struct TokenAuthenticator: ~Copyable {
             return verifiedForApplication(token, nowS: nowS, owners: owners)
         }
         let isAdmin = claims.subject == .admin
-        // The two say the same in a token of ours; a name alone must not make a system of anybody.
+        // In our own tokens, subject and name agree on who is the admin. A name alone must not
+        // grant system rights.
         guard isAdmin == (claims.name == .admin), hasAdmin || !isAdmin,
             shared.ends.isInForce(claims)
         else { return .invalid }
@@ -253,16 +256,16 @@ struct TokenAuthenticator: ~Copyable {
         shared.keys.noteUse(of: principal.credential, atMs: nowS * 1000)
     }
 
-    /// An API key was deleted: from the next request on no shard knows it.
+    /// Revokes a deleted API key. Every shard refuses it from the next request on.
     func end(key: Identifier) { shared.ends.end(key: key) }
 
-    /// What a refresh token of ours says. Whether it was used before is for the desk to say.
+    /// Verifies one of our refresh tokens. The desk checks whether it was used before.
     func refreshClaims(_ token: RawSpan, nowS: Int64) -> TokenVerdict {
         verifier.verify(token, for: .refresh, nowS: UInt64(clamping: nowS))
     }
 
-    /// A token that the application or its login service has signed. It never speaks for an account of
-    /// this node, whatever its `sub` says.
+    /// Verifies a token that the application or its login service has signed. Such a token never
+    /// identifies an account of this node, whatever its `sub` says.
     private mutating func verifiedForApplication(
         _ token: RawSpan, nowS: UInt64, owners: OwnerNumbers
     ) -> Caller {
@@ -303,8 +306,8 @@ struct TokenAuthenticator: ~Copyable {
         signatures.forget()
     }
 
-    /// The keys by which a worker has to check the token's signature first, and their number. nil: the token
-    /// is known, or no public key has signed it.
+    /// The public keys with which a worker must check the signature first, and their change
+    /// counter. nil: the token is already known, or has no public-key signature.
     mutating func keysToCheck(_ token: RawSpan, nowS: Int64) -> (PublicKeys, seen: Int)? {
         if shared.ends.changes != endsSeen { forgetEnded() }
         let nowS = UInt64(clamping: nowS)
@@ -318,7 +321,7 @@ struct TokenAuthenticator: ~Copyable {
         return (keys, keysSeen)
     }
 
-    /// What the worker has found, unless there have been other keys since.
+    /// Keeps the worker's result, unless the public keys have changed since the check began.
     mutating func add(_ token: [UInt8], isSigned: Bool, keysSeen: Int) {
         if keysSeen == self.keysSeen { signatures.add(token, isSigned) }
     }
@@ -328,7 +331,7 @@ struct TokenAuthenticator: ~Copyable {
     ) -> UInt32? {
         let known = owners.count
         let owner = unsafe name.withUnsafeBytes { unsafe owners.number(adding: id, name: $0) }
-        // That another shard has met somebody else meanwhile does no harm.
+        // The count also grows if another shard has just added a different user. That does no harm.
         if owner != nil, owners.count > known { newOwner = (id, name) }
         return owner
     }

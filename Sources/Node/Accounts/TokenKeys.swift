@@ -6,9 +6,9 @@ import Synchronization
 
 /// The public keys of `--token-keys`, for all shards.
 ///
-/// A login service changes its keys now and then. So they are read again every quarter of an hour, and at
-/// once when a token names a key that is not here: once a minute at most, because anybody can send such a
-/// token. Where that fails, the keys that are here stay in force.
+/// A login service rotates its keys, so they are reloaded every 15 minutes. A token with an unknown
+/// key also triggers a reload, but at most once a minute, because anybody can send such a token. If
+/// a reload fails, the current keys stay valid.
 final class TokenKeys: Sendable {
     static let refreshMs: Int32 = 15 * 60_000
     static let refreshAtMostEveryMs: UInt64 = 60_000
@@ -23,11 +23,11 @@ final class TokenKeys: Sendable {
     private let count = Atomic<Int>(0)
     private let isWanted = Atomic<Bool>(false)
 
-    /// Grows each time that there are other keys.
+    /// Increases each time the keys change.
     var changes: Int { count.load(ordering: .acquiring) }
 
-    /// Reads the keys and goes on reading them on a thread of its own. What is wrong with them now ends the
-    /// start: later nobody would look.
+    /// Loads the keys and starts a thread that reloads them. An error in this first load stops the
+    /// node from starting, because later it would go unnoticed.
     static func start(
         _ source: String, _ log: Log, _ ends: LoginEnds
     ) throws(SystemError) -> TokenKeys {
@@ -60,7 +60,7 @@ final class TokenKeys: Sendable {
 
     func current() -> PublicKeys { keys.withLock { $0 } }
 
-    /// A token names a key that is not here.
+    /// Requests a reload, because a token names an unknown key.
     func refresh() {
         if !isWanted.exchange(true, ordering: .relaxed) { waker.wake() }
     }
@@ -82,7 +82,8 @@ final class TokenKeys: Sendable {
                 let former = current()
                 keys.withLock { $0 = read }
                 count.add(1, ordering: .releasing)
-                // After the new keys: a token that is verified again must not meet the old ones.
+                // Revoke only after the new keys are installed, so that no token is verified again
+                // with the old ones.
                 if !former.areAll(in: read) { ends.endApplicationKey() }
             } catch {
                 log.warn(

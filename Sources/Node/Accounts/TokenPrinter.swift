@@ -24,7 +24,7 @@ public enum TokenPrinter {
     }
 
     private static func key(_ request: TokenRequest) throws(SystemError) -> [UInt8] {
-        // Only the node itself makes a key: a directory that has none is another one.
+        // Only the node creates a key. A directory without one is the wrong directory.
         let path = request.directory + "/" + SigningKey.file.name
         if request.secret == nil, unsafe access(path, F_OK) != 0 {
             throw SystemError(

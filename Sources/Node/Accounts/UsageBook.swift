@@ -2,18 +2,18 @@ import Identity
 import Machine
 import Synchronization
 
-/// What the users of `/v1` have done since their records were last brought up to date.
+/// The usage counts of `/v1` that are not yet saved to the users' records.
 ///
-/// Each shard counts on a page of its own, under a lock that only somebody who reads `/usage` ever contends
-/// for. Every few seconds a shard sends its counts to the records, so a disk sees one write a user and not one
-/// a request. What was counted since is lost if the process is killed.
+/// Each shard counts on its own page, under a lock that is contended only by reads of `/usage`.
+/// Every few seconds a shard saves its counts, so the disk gets one write per user, not one per
+/// request. Unsaved counts are lost if the process is killed.
 final class UsageBook: Sendable {
-    /// Users on one page. When there are more, the page is saved before its time.
+    /// Users on one page. When there are more, the page is saved early.
     static let usersMax = 16_384
     static let savedEveryMs: UInt64 = 10_000
 
     private let pages: [Guarded<[UInt32: UsageCounts]>]
-    /// Shards that have saved their page for the last time, and counts that are on their way.
+    /// How many shards have done their final save, and how many saves are in flight.
     private let closed = Atomic<Int>(0)
     private let underWay = Atomic<Int>(0)
 
@@ -27,7 +27,7 @@ final class UsageBook: Sendable {
         }
     }
 
-    /// What is in no record yet.
+    /// The owner's unsaved counts, summed over all shards.
     func unsaved(of owner: UInt32) -> UsageCounts {
         var sum = UsageCounts()
         for page in pages { sum += page.withLock { $0[owner] ?? UsageCounts() } }
@@ -36,7 +36,7 @@ final class UsageBook: Sendable {
 
     func userCount(on shard: Int) -> Int { pages[shard].withLock { $0.count } }
 
-    /// Some of a shard's counts, which are then to be sent to their records.
+    /// Removes some of a shard's counts. The caller must send them to their records.
     func take(from shard: Int, most: Int) -> [(owner: UInt32, counts: UsageCounts)] {
         pages[shard].withLock { page in
             let taken = page.prefix(most).map { (owner: $0.key, counts: $0.value) }
@@ -49,12 +49,12 @@ final class UsageBook: Sendable {
 
     func sent() { underWay.add(1, ordering: .relaxed) }
 
-    /// Returns whether nothing is on its way any more.
+    /// Counts a finished save. Returns true if no more are in flight.
     func arrived() -> Bool { underWay.subtract(1, ordering: .acquiringAndReleasing).newValue == 0 }
 
     func close() { closed.add(1, ordering: .sequentiallyConsistent) }
 
-    /// Whether every shard has saved its page, and the records have it.
+    /// Whether every shard has done its final save, and all counts are stored.
     var isClosed: Bool {
         closed.load(ordering: .sequentiallyConsistent) >= pages.count
             && underWay.load(ordering: .sequentiallyConsistent) == 0

@@ -2,17 +2,18 @@ import CConsole
 import Machine
 import Wire
 
-/// The pages in the binary, and what they are made of: the files of `CConsole`.
+/// Serves the pages and assets that are embedded in the binary: the files of `CConsole`.
 ///
-/// Pages, scripts and styles are files of their own, so that the policy can forbid everything inline:
-/// what people store is shown as text, and could not run even if it were not.
+/// Pages, scripts and styles are separate files, so that the content security policy can forbid
+/// inline code. User data is shown as text, and could not run even if it were inserted as markup.
 extension Shard {
-    /// No script, style or connection but the node's own, and no text that becomes markup.
+    /// Allows only the node's own scripts, styles and connections, and forbids turning text into
+    /// markup.
     private static var policy: StaticString {
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
     }
 
-    /// Whether a page, or what belongs to one, is at a path.
+    /// Whether a page or an asset has this path.
     static func hasPage(at path: RawSpan) -> Bool { unsafe page(at: path) != nil }
 
     private static func page(at path: RawSpan) -> UnsafePointer<ConsoleFile>? {
@@ -42,7 +43,7 @@ extension Shard {
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
         HTTPReplyHead.field("Content-Security-Policy", Self.policy, into: &writer)
         HTTPReplyHead.field("Referrer-Policy", "no-referrer", into: &writer)
-        // The next version of the node has another page.
+        // The page changes when the node is upgraded.
         HTTPReplyHead.field("Cache-Control", "no-cache", into: &writer)
         HTTPReplyHead.framing(.length(UInt64(bytes.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)

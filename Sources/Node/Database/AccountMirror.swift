@@ -56,7 +56,7 @@ struct AccountMirror {
                     continue
                 }
             } else if let id = Self.identifier(id) {
-                // A key that can't be read opens nothing.
+                // A key that can't be decoded is treated as deleted.
                 let key = json.isEmpty ? nil : StoredKey(encoded: json)
                 replace(id, with: key)
                 if key != nil || json.isEmpty { continue }
@@ -72,7 +72,7 @@ struct AccountMirror {
             if known == key { return credentials.keys.noteUse(of: id, atMs: known.lastUsedAtMs) }
             credentials.keys.remove(id)
             credentials.ends.end(key: id)
-            // The key's streams end at once, also where their shard sleeps.
+            // The key's streams must end at once, even on a sleeping shard.
             for waker in shardWakers { waker.wake() }
         }
         if let key { credentials.keys.adopt(key) }

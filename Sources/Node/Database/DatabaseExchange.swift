@@ -8,7 +8,7 @@ final class DatabaseExchange: Sendable {
     enum Work {
         /// An account of the desk; `former` is nil for a new one.
         case store(Account, former: Account?)
-        /// `KeyRing` has reserved a place for it.
+        /// `KeyRing` has reserved room for the key.
         case addKey(StoredKey, secret: [UInt8])
         case deleteKey(Identifier)
         case showUsage(UsageHistory.View, owner: UInt32)
@@ -66,7 +66,7 @@ final class DatabaseExchange: Sendable {
 
     // MARK: For shards
 
-    /// False: the database is away or the queue is full, and there will be no answer.
+    /// False: the database is unreachable or the queue is full, and there will be no answer.
     func submit(_ request: Request) -> Bool {
         let isTaken = state.withLock { state in
             guard !state.isAway, state.requests.count < Self.requestsMax,

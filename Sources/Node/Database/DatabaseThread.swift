@@ -11,12 +11,13 @@ import Wire
 final class DatabaseThread: @unchecked Sendable {
     private typealias Request = DatabaseExchange.Request
 
-    /// How often it looks for changes without a notification. That also finds a dead connection.
+    /// How often the thread polls for changes without a notification. Polling also detects a dead
+    /// connection.
     private static let followEveryMs: UInt64 = 1000
     private static let reconnectAfterMs: UInt64 = 500
-    /// Keys whose last use is saved at each look, with a statement each.
+    /// The most keys whose last use is saved per poll. Each takes one statement.
     private static let keyUsesMax = 64
-    /// How long a node that ends waits for its last counts to be saved.
+    /// How long the node waits at shutdown for its last counts to be saved.
     private static let stopMs: UInt64 = 5000
 
     let exchange: DatabaseExchange
@@ -28,7 +29,8 @@ final class DatabaseThread: @unchecked Sendable {
     private var usageDueMs: UInt64 = 0
     private let runID = Randomness.identifier()
     private var batchCount = 0
-    /// The values of a batch of counts that the database has not confirmed. It is sent until it has.
+    /// The values of an unconfirmed batch of counts. The batch is resent until the database
+    /// confirms it.
     private var batch: [String]?
 
     /// Connects before the node has done anything else, so that a wrong URL changes nothing.
@@ -64,7 +66,7 @@ final class DatabaseThread: @unchecked Sendable {
         } catch {
             throw LoadFailure("\(error)")
         }
-        // An operator may have shut a user out while this node did not run.
+        // An operator may have disabled a user while this node was down.
         for account in accounts where account.state != .active {
             mirror.credentials.ends.apply(
                 .all(user: account.id, issuedUpToS: Clock.wallMs() / 1000))
@@ -170,7 +172,8 @@ final class DatabaseThread: @unchecked Sendable {
             let isStored = try write(
                 former == nil ? Statements.addAccount : Statements.changeAccount,
                 [account, former].compactMap { $0.map { Self.text($0.encoded) } })
-            // Another node was first. The desk needs that account to say what is taken.
+            // Another node wrote first. The desk needs that account to report whether the name or
+            // the address is taken.
             if !isStored { try follow() }
             exchange.send(.stored(serial: request.ticket, isStored: isStored), to: request.shard)
         case .addKey(let key, let secret):
@@ -222,7 +225,8 @@ final class DatabaseThread: @unchecked Sendable {
 
     // MARK: Usage
 
-    /// While the database is away the counts stay in `UsageBook`, one entry a user and shard.
+    /// While the database is unreachable, the counts stay in `UsageBook`, one entry per user and
+    /// shard.
     private func saveUsage() throws(Postgres.Failure) {
         try sendBatch()
         for shard in mirror.shardWakers.indices {

@@ -6,7 +6,7 @@ public enum Migrations {
     private static var latest: Int { Int(postgres_migration_count()) }
     /// A migration may rewrite a large table, or wait for another run of this command.
     private static let timeoutMs: Int32 = 3_600_000
-    /// An advisory lock has a number for a name. This one spells "needleta".
+    /// An advisory lock is identified by a number. This one spells "needleta".
     private static let lock = 0x6E65_6564_6C65_7461
 
     /// The result is the process's exit status.
@@ -34,7 +34,7 @@ public enum Migrations {
         }
     }
 
-    /// A node changes no table's form by itself: its role need not have the right to.
+    /// A node never migrates the schema itself, so its role does not need that privilege.
     static func requireLatest(_ postgres: Postgres) throws(Postgres.Failure) {
         let found = try version(postgres)
         guard found < latest else { return }

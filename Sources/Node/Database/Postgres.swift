@@ -15,7 +15,7 @@ import Options
         var isAboutData: Bool { state.hasPrefix("22") || state.hasPrefix("23") }
     }
 
-    /// A server that needs longer for one statement counts as away.
+    /// A server that needs longer for one statement counts as unreachable.
     static let timeoutMs: Int32 = 10_000
 
     private let handle: OpaquePointer

@@ -31,7 +31,8 @@ enum Statements {
             'password', password_hash, 'state', state, 'created_at', \(ms("created_at"))))
         """
 
-    /// To a node, an end of 0 means none. So an end in 1970 or earlier is moved to just after that.
+    /// A node reads an expiry of 0 as "never". So an expiry at or before the Unix epoch is moved to
+    /// just after it.
     private static let key = """
         json_strip_nulls(json_build_object('id', id, 'user', user_id, 'owner', user_name,
             'hash', key_hash, 'name', name, 'key_prefix', key_prefix, 'scopes', scopes,

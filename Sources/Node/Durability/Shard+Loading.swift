@@ -38,7 +38,7 @@ extension Shard {
             store.ownSpaceKeys += store.keyspace.count(of: table)
         }
         snapshots.nextMs = turn.nowMs + store.durability.snapshotEveryMs
-        // This number is that of an earlier run's snapshot. The shard must not take part in it.
+        // This number belongs to an earlier run's snapshot. The shard must not take part in it.
         unsafe snapshots.walk.number = store.durability.signals.pointee.number.load(
             ordering: .relaxed)
         measureKeyspace()

@@ -187,7 +187,7 @@ import Synchronization
         guard let file else { return rows.clear() }
         let isFirst = file.footer.records == 0
         // The code that begins a snapshot has run by now and is not needed again soon, so its
-        // memory pages are released. Once a snapshot is rare enough for that.
+        // memory pages are released. This happens only once per snapshot.
         defer { if isFirst { StartupPages.forget() } }
         do throws(DiskFailure) {
             try file.add(rows)

@@ -32,9 +32,9 @@ struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationProtocol 
     /// How many bytes of a client's name are shown.
     private static let nameBytesMax = 64
 
-    /// Small, however long the sentence is: the path of each request returns an optional error, and
-    /// a large one would cost the requests that succeed. Only a sentence with quotes allocates
-    /// memory.
+    /// This stays small, however long the sentence is. Every request returns an optional error, so
+    /// a large type would slow down successful requests. Only a sentence that quotes the client
+    /// allocates memory.
     private enum Content {
         case fixed(StaticString)
         case built([UInt8])
@@ -92,7 +92,7 @@ struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationProtocol 
     }
 
     private mutating func append(_ text: UnsafeRawBufferPointer) {
-        // A sentence that began as a literal goes on like any other.
+        // Copies a literal into a buffer, so that text can be appended.
         if case .fixed = content { content = .built(unsafe withBytes { unsafe Array($0) }) }
         guard case .built(var bytes) = content else { return }
         content = .built([])

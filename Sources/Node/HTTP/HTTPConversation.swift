@@ -35,8 +35,8 @@ enum HTTPConversation: Conversation {
         case .head:
             shard.refuse(line, .requestTimeout, "The request head took too long to arrive")
         case .body:
-            // Each further period must bring its share of bytes. A fast start must not let a client
-            // hold the memory budget of all bodies for long.
+            // A minimum number of bytes must arrive in each period. A fast start must not let a
+            // client hold the body budget for long.
             if let request = unsafe line.arriving {
                 let arrived =
                     unsafe request.pointee.receivedCount - request.pointee.receivedBefore

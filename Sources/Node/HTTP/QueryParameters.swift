@@ -39,7 +39,7 @@ struct QueryParameters: OptionSet {
         }
     }
 
-    /// What they are called, in a fixed order.
+    /// The names of the parameters, in a fixed order.
     var names: [StaticString] {
         (0..<Self.count).filter { contains(QueryParameters(rawValue: 1 << UInt16($0))) }
             .map(Self.name)

@@ -32,8 +32,8 @@ import Wire
         return shape
     }
 
-    /// The same, with how a long reply may be compressed. HTTP/1.0 has no chunks, and the length of a
-    /// compressed reply is known only at its end.
+    /// Adds the compression that the client accepts for a long reply to `shape`. HTTP/1.0 gets
+    /// none: it has no chunks, and the length of a compressed reply is known only at its end.
     func shapeOfLongReply(_ shape: ReplyShape) -> ReplyShape {
         guard method == .get || method == .head, !shape.contains(.version10),
             let field = unsafe field(.acceptEncoding)

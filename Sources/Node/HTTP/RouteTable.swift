@@ -20,7 +20,7 @@ enum Route: UInt8, CaseIterable, Sendable {
         case anyone
         /// Any client that the table's `read` rule allows.
         case reader
-        /// A principal whom the table's rule and the record's owner let write.
+        /// Any principal that may write, given the table's rule and the record's owner.
         case writer
         /// A user who logged in here, acting on their own account.
         case person
@@ -78,7 +78,7 @@ enum Route: UInt8, CaseIterable, Sendable {
         var post: Operation? = nil
         var patch: Operation? = nil
         var delete: Operation? = nil
-        /// GET without HEAD: the reply is another protocol.
+        /// The path takes GET but not HEAD, because the reply switches protocols.
         var isUpgrade = false
 
         @inline(__always)

@@ -1,8 +1,8 @@
 import Keyspace
 import Wire
 
-/// Who sends the header sections that `HTTPHeadMemo` remembers. The same bytes have the same token in them,
-/// so a plain read of a table that is not public needs no look at the token.
+/// Caches the identity for each header section in `HTTPHeadMemo`. Identical sections contain the
+/// same token, so a plain read of a non-public table can skip the token check.
 @safe struct SectionCallers: ~Copyable {
     private struct Caller: BitwiseCopyable {
         var section = HTTPHeadMemo.Section.none
@@ -28,7 +28,8 @@ import Wire
             section: section, asker: asker, endsAtMs: endsAtMs, ends: ends)
     }
 
-    /// nil: nobody is known to send this section, or the token has ended, or perhaps its login.
+    /// nil: the section has no cached identity, its token has expired, or its login may have been
+    /// revoked.
     @inline(__always)
     func asker(_ section: HTTPHeadMemo.Section, nowMs: Int64, ends: Int) -> Asker? {
         let caller = unsafe callers + section.entry
@@ -40,7 +41,7 @@ import Wire
 }
 
 extension Shard {
-    /// Who has sent the request that is being served: the next one with the same section is theirs, too.
+    /// Caches the identity of the current request for later requests with the same header section.
     mutating func rememberCaller(_ credential: Credential) {
         guard let section = http.heads.section else { return }
         // Only the general path updates an API key's `last_used_at`, so it runs every ten seconds.

@@ -145,7 +145,8 @@ extension Shard {
         refuse(line, .serviceUnavailable, "Too many request bodies are arriving at once: try again")
     }
 
-    /// A long head counts like a body: over HTTP/2 a few bytes repeat one on each stream.
+    /// A long head counts against the body budget: over HTTP/2, a few bytes can repeat it on every
+    /// stream.
     private static func countedBytes(ofHead count: Int) -> Int { count > 1024 ? count : 0 }
 
     /// The body is complete: answers the request.

@@ -98,8 +98,8 @@ import Wire
 /// Every other request takes the general path, which gives the same reply (`Tests/ServerTests`
 /// compares the two) at three times the cost.
 extension Shard {
-    /// The longest head of such a reply: the template, a length and an ETag. It includes the bytes
-    /// after the end that are written for a moment.
+    /// The longest head of a plain reply: the template, a length and an ETag. It includes the bytes
+    /// past the end that writing touches.
     private static var headBytesMax: Int { 256 }
 
     /// Answers the plain reads at the start of the bytes. Returns how many bytes they had.
@@ -123,7 +123,7 @@ extension Shard {
         var writer = unsafe ByteWriter(mail.deferBuffer, capacity: 0)
         var used = 0
         var served: Int32 = 0
-        // How many of those have their replies in the writer.
+        // How many of the served reads have their replies in the writer.
         var written = 0
         let reads = unsafe http.aheadReads
         answering: while keyAt > 0, served < requestsMax {
@@ -172,7 +172,7 @@ extension Shard {
                 let name = unsafe UnsafeRawBufferPointer(
                     start: bytes + read.pointee.key, count: read.pointee.keyCount)
                 if !isAlone, unsafe read.pointee.shard != number {
-                    // Its reply comes after those that were written so far, so they are committed
+                    // This read's reply must follow the replies written so far, so commit those
                     // first.
                     if written > 0 {
                         commit(line, writer)
@@ -197,8 +197,8 @@ extension Shard {
                         || isShown(name, of: record.owner, to: read.pointee.section, &shown),
                     let size = plainSize(record)
                 else { break answering }
-                // Taken only now, and only for a reply that fits: a block without bytes would be
-                // sent as it is.
+                // Take the writer only now, and only for a reply that fits. Otherwise an empty
+                // block would be sent.
                 if written == 0 {
                     guard isAlone || hasPlainRoom(line) else { break answering }
                     writer = self.writer(line)
@@ -255,8 +255,7 @@ extension Shard {
     struct PlainSize {
         var body: Int
         var digits: Int
-        /// The room that it needs while it is written: some bytes after its end are written for a
-        /// moment.
+        /// The room needed to write the reply. Writing touches some bytes past its end.
         var total: Int
         /// The whole reply, with the head that `okHead` has prepared.
         var count: Int
@@ -311,7 +310,7 @@ struct PlainRead: BitwiseCopyable {
     var keyCount: Int
     var end: Int
     var hash: UInt64
-    /// The part of its head from the version on.
+    /// The part of the request's head from the HTTP version on.
     var section: HTTPHeadMemo.Section
     var record: FetchedRecord
     /// The shard that owns the key. Set only on a node with several shards.

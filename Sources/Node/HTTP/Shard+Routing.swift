@@ -14,7 +14,7 @@ extension Shard {
                 "The node knows GET, HEAD, PUT, POST, PATCH, DELETE and OPTIONS")
         }
         if request.target == .asterisk { return replyOptions(line, request, shape, nil) }
-        // Load balancers ask for it all the time, and nothing in its query can be wrong.
+        // Load balancers poll `/health` constantly, and it accepts any query.
         if request.method == .get, request.path.equals("/health") {
             return unsafe replyJSON(line, shape, http.healthBody)
         }

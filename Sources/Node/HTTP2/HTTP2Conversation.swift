@@ -1,8 +1,9 @@
 import HTTP2
 
-/// HTTP/2 on a line that carries others: each of its streams is a line, on which HTTP/1.1 is spoken.
+/// An HTTP/2 connection (a carrier). Each of its streams is a line that speaks HTTP/1.1.
 enum HTTP2Conversation: Conversation {
-    /// Bytes that are read at once, so that the connection's share of a turn is looked at between requests.
+    /// The most bytes parsed in one step, so that the connection's share of the turn is checked
+    /// between requests.
     private static let stepBytesMax = 4096
 
     static func receive(
@@ -11,8 +12,8 @@ enum HTTP2Conversation: Conversation {
         guard case .http2(let session) = line.session else { return 0 }
         let part = unsafe UnsafeRawBufferPointer(start: bytes, count: min(count, stepBytesMax))
         let used = unsafe session.receive(part, nowMs: shard.turn.nowMs)
-        // Before anything else, also when the client is refused: events refer to these bytes, and the next
-        // connection's bytes will be in the same place.
+        // Handle the events first, even if the client is refused. They point into this buffer,
+        // which the next connection will reuse.
         shard.takeStreamEvents(line, session)
         shard.transport.awaitFrames(of: line.number)
         // A refused client gets a frame that says why. Then the session is over, which ends the connection.
@@ -31,8 +32,8 @@ enum HTTP2Conversation: Conversation {
         }
     }
 
-    /// Streams have deadlines of their own: a connection without any is idle. A head without an end holds up
-    /// all of them.
+    /// Streams have their own deadlines, so only a connection without streams is idle. An
+    /// incomplete head blocks all streams.
     static func expire(_ line: Line, in shard: inout Shard) {
         guard case .http2(let session) = line.session else { return }
         let isStuck = line.deadlineMeaning == .head && session.isWithinHead

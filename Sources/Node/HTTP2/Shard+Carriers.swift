@@ -4,7 +4,7 @@ import Synchronization
 
 /// HTTP/2 connections and the lines that they carry.
 extension Shard {
-    /// Carries out what a connection reports of its streams.
+    /// Handles the stream events of an HTTP/2 connection.
     mutating func takeStreamEvents(_ carrier: Line, _ session: HTTP2Session) {
         while let event = session.next() {
             switch event {
@@ -31,7 +31,8 @@ extension Shard {
         }
     }
 
-    /// The line of a stream; a new one for its first bytes. nil: the node takes no more.
+    /// The line of a stream, created when its first bytes arrive. nil: the node accepts no more
+    /// connections.
     private mutating func line(of stream: HTTP2Stream, on carrier: Line) -> Line? {
         if let number = stream.line { return transport.line(number) }
         guard carrier.state == .open else { return nil }

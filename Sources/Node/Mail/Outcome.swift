@@ -11,13 +11,13 @@ import Wire
     @safe enum Body {
         case none
         case record(Record)
-        /// JSON as it stands.
+        /// Literal JSON.
         case text(StaticString)
         /// The record's value alone, as `/v1/kv` shows it.
         case value(Record)
-        /// What `/v1/kv` says of a write.
+        /// The reply of `/v1/kv` to a write.
         case stored(StoredText)
-        /// JSON that was just put together, good until the next work.
+        /// JSON that was just built. It is valid until the next `TableWork` runs.
         case made(UnsafeRawBufferPointer)
         /// `{"count":n}`.
         case count(Int)
@@ -32,7 +32,7 @@ import Wire
     var tag: (version: UInt64, stamp: Stamp)? = nil
     /// The table of that record.
     var table: TableNumber = 0
-    /// What the head of the reply has besides.
+    /// Additional fields for the head of the reply.
     var extras = AnswerExtras.none
     /// The write that this outcome reveals. The outcome is sent when this position is safe.
     var position: CommitPosition = 0
@@ -90,7 +90,8 @@ import Wire
     }
 }
 
-/// `{"success":true,"key":k,"primary_node":"http://host:port","replicas":0}`. Good until the next work.
+/// `{"success":true,"key":k,"primary_node":"http://host:port","replicas":0}`. Valid until the next
+/// `TableWork` runs.
 @safe struct StoredText {
     let key: UnsafeRawBufferPointer
     /// The address, quoted.

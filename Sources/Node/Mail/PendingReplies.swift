@@ -19,7 +19,7 @@ import Machine
     var recipient = Recipient.line
     /// CLIENT REPLY: the reply is dropped.
     var isMuted = false
-    /// The shard where a client waits for an element, and one more; 0: none.
+    /// One plus the number of the shard where the client blocks for an element; 0: none.
     var waitsOn: UInt8 = 0
     /// The complete reply, while it waits for its turn.
     var bytes: UnsafeMutablePointer<UInt8>?
@@ -29,8 +29,8 @@ import Machine
     var parts: UnsafeMutablePointer<[LongPart]>? = nil
     /// How much it adds to `deferredBytes` of its connection.
     var weight: UInt32 = 0
-    /// It was counted in `ClientMemory` when the request was sent, as the longest answer that fits
-    /// a message.
+    /// The reply was charged to `ClientMemory` when the request was sent, with the size of the
+    /// longest answer that fits a message.
     var isCounted = false
 }
 
@@ -48,11 +48,11 @@ import Machine
     case transaction(UnsafeMutablePointer<RESPTransaction>, slot: UInt32)
     /// A new account, which exists once its record is stored.
     case account(UInt64)
-    /// An API key that is made or deleted, which holds once it is stored.
+    /// The creation or deletion of an API key, which takes effect once it is stored.
     case keyChange(UnsafeMutablePointer<KeyChange>)
-    /// A user's history, which has got its counts.
+    /// A save of usage counts to a user's history.
     case usage
-    /// A table's settings, which hold once they are stored.
+    /// A table's settings, which take effect once they are stored.
     case settings(TableNumber, TableSettingsBody.Settings)
 }
 
@@ -66,8 +66,7 @@ import Machine
     /// locks must never wait for a slot that is taken by a request for those keys: that would be a
     /// deadlock.
     private static let keptForTransactions = 1024
-    /// Of these, the slots that transactions without their locks leave free for those that hold
-    /// theirs.
+    /// The part of those slots that is reserved for transactions that already hold their locks.
     static let keptForLockOwners = 512
     /// The slots that a request may need: one for itself, and one for replies collected before it.
     private static let placesPerRequest = 2

@@ -54,8 +54,8 @@ extension Shard {
         unsafe message.deallocate()
     }
 
-    /// Keeps a write that reads first until this node is the home of its cluster. The connection's later
-    /// requests wait behind it.
+    /// Queues a read-modify-write until this node is the home of its cluster. The connection's
+    /// later requests wait behind it.
     @inline(never)
     mutating func waitForHome(_ work: TableWork, _ line: Line, ticket: UInt64) {
         let target = unsafe shard(of: work.key, in: work.table)
@@ -189,7 +189,7 @@ extension Shard {
         }
     }
 
-    /// Returns where the answer is, until the mailbox is published.
+    /// Returns a pointer to the answer, valid until the mailbox is published.
     @discardableResult
     private mutating func postAnswer(
         _ head: Message.Answer, bodyCount: Int, _ long: SharedBytes?, to target: Int,

@@ -18,8 +18,8 @@ extension Shard {
             || (count < settings.pipelineDepthMax && state.pointee.clientMemory.hasRoom(0))
     }
 
-    /// An answer has arrived. If it is its turn, it is sent at once, together with the replies
-    /// behind it that are ready. Otherwise it is kept. `render` writes it like any other reply.
+    /// Delivers an answer. If it is next in order, it is sent at once, together with the ready
+    /// replies behind it. Otherwise it is buffered. `render` writes it like any other reply.
     mutating func deliver(
         _ ticket: UInt64, _ render: (inout Shard, Line, ReplyShape) -> Void
     ) {
@@ -34,7 +34,7 @@ extension Shard {
             mail.deferringPlace = place
             unsafe render(&self, line, entry.pointee.shape)
             mail.deferringPlace = PendingReplies.none
-            // It is its turn, but there is no room. It is sent when there is.
+            // The reply is next in order, but the output is full. It is sent when there is room.
             if isFirst { makeRunnable(line) }
             return
         }

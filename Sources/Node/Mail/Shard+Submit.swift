@@ -1,10 +1,10 @@
 import Keyspace
 
-/// What became of work that was submitted.
+/// The result of `submit`.
 enum Submitted {
     /// It was carried out on this shard, and the outcome may be sent now.
     case done(Outcome)
-    /// The outcome will come to the ticket.
+    /// The outcome will be delivered later, under the ticket.
     case pending
     /// The shard that has the key takes no more requests at the moment.
     case busy
@@ -14,7 +14,7 @@ extension Shard {
     /// The shard that has a key.
     mutating func shard(of key: UnsafeRawBufferPointer, in table: TableNumber) -> Int {
         guard unsafe state.pointee.shardCount > 1 else { return number }
-        // No record has such a name, and hashing megabytes would hold the shard up.
+        // No record has a key this long, and hashing megabytes would stall the shard.
         guard key.count <= Key.bytesMax else { return 0 }
         let slot = unsafe Slot.of(key, offset: store.tables[table].slotOffset)
         return unsafe Slot.shard(ofGroup: Slot.group(slot), shards: state.pointee.shardCount)

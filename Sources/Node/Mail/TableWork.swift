@@ -30,7 +30,7 @@ import Machine
 
     var kind: Kind
     var form = Form.record
-    /// Of the value, if that is bytes.
+    /// The content type of the value, if the value is raw bytes.
     var contentType = ContentTypes.unknown
     /// The write is on the disk before the answer leaves, whatever `--fsync` says.
     var needsSync = false
@@ -45,7 +45,7 @@ import Machine
     var ifMatch: UnsafeRawBufferPointer? = nil
     var ifNoneMatch: UnsafeRawBufferPointer? = nil
 
-    /// For `listeners`, which has no use for a lifetime: the subscribers on other nodes.
+    /// The number of subscribers on other nodes. `listeners` needs no TTL, so it reuses that field.
     var subscribersElsewhere: Int {
         get { Int(ttlMs) }
         set { ttlMs = Int64(newValue) }
@@ -65,12 +65,12 @@ struct AnswerExtras {
     var retryAfterS: UInt32 = 0
     /// The body contains a secret, so no cache may store it.
     var noStore = false
-    /// The body is long and there for everybody to read, so it may be compressed.
+    /// The body is long and public, so it may be compressed.
     var isCompressible = false
-    /// For 304: the form of the record that the client has.
+    /// For 304: the content coding of the client's cached copy.
     var heldCoding = ContentCoding.identity
-    /// The body is what a user has stored, and no JSON of ours: it has this type, and browsers get it
-    /// without any rights.
+    /// The content type of a body that is user data, not the node's own JSON. Browsers get such a
+    /// body in a sandbox.
     var valueType: UInt16? = nil
     /// The number of the owner whose quota the reply shows; 0: it shows none.
     var quotaOwner: UInt32 = 0

@@ -22,7 +22,7 @@ struct NodeSnapshot {
     var requests: [UInt64]
     /// The time that turns spent on snapshots and dumps.
     var slices: [UInt64]
-    /// nil: the node is alone.
+    /// nil: the node is not in a cluster.
     var cluster: ClusterView?
     /// The time from a change to its delivery to the last subscriber of a shard.
     var pushes: [UInt64]

@@ -77,7 +77,7 @@ struct OperationsJSON {
         return text + ",\"leader\":\(quoted(leader)),\"shards\":\(snapshot.shards.count)}}"
     }
 
-    /// Empty while there is none.
+    /// Empty while the cluster has no leader.
     private var leader: String {
         guard let cluster = snapshot.cluster else { return facts.address }
         return cluster.nodes.first { $0.isLeader }?.address ?? ""

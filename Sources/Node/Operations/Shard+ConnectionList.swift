@@ -2,7 +2,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// What all shards say of their connections, gathered by whichever answers last.
+/// Collects the connection lists of all shards. The last shard to answer assembles the result.
 final class ConnectionRoster: Sendable {
     /// Rows of one shard: half a megabyte of text.
     static let rowsMax = 4096
@@ -14,7 +14,7 @@ final class ConnectionRoster: Sendable {
         var missing: Int
     }
 
-    /// The address of the connection that is to be closed; nil: they are listed.
+    /// The address of the connection to close; nil to list the connections.
     let closing: String?
     let gathered: Guarded<Gathered>
 

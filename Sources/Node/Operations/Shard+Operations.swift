@@ -7,7 +7,7 @@ import Wire
 ///
 /// A reply waits for no other shard: it contains the figures that the shards published last.
 extension Shard {
-    /// False: the path is none of these. No table can have these names. So they are checked after
+    /// `GET /stats`
     mutating func replyStats(_ line: Line, _ shape: ReplyShape) {
         replyText(line, shape, "application/json", OperationsJSON(snapshot()).stats)
     }

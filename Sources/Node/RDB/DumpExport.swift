@@ -79,7 +79,7 @@ final class DumpExport {
         if writer.count >= Self.bufferBytes { try drain() }
     }
 
-    /// A record's value as Redis has it.
+    /// Converts a record's value to its Redis form.
     static func value(of record: Record) -> RDBValue {
         switch record.kind {
         case .json: return .string(unsafe text(record.value))

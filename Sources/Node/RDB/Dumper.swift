@@ -91,7 +91,7 @@ import Synchronization
 
     private func wakeAll() { for waker in wakers { waker.wake() } }
 
-    // MARK: What shards say
+    // MARK: Called by shards
 
     /// A shard begins. `counts` has its records in each database, and `leftOut` those in tables
     /// that are not databases.

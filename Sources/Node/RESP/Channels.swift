@@ -16,7 +16,7 @@ import Machine
     static let subscriptionBytes = 48
     static let nameBytes = 96
 
-    /// What a name stands for. The three kinds do not know of each other.
+    /// The kind of a name. Each kind is a separate namespace.
     enum Kind: UInt32, BitwiseCopyable {
         case channel, pattern
         /// SSUBSCRIBE: a channel that belongs to one shard of a Redis cluster.

@@ -18,7 +18,7 @@ enum KeyEvent: String {
     case sadd, srem, spop, sinterstore, sunionstore, sdiffstore
     case zadd, zincr, zrem, zpopmin, zpopmax, zremrangebyrank, zremrangebyscore, zremrangebylex
     case zrangestore, zunionstore, zinterstore, zdiffstore
-    /// There was no such key before. The event of what made it follows.
+    /// The key was created. The event of the command that created it follows.
     case new
 
     var classes: KeyEventClasses {
@@ -56,7 +56,7 @@ struct KeyEventClasses: OptionSet {
     static let evicted = KeyEventClasses(rawValue: 1 << 9)
     static let new = KeyEventClasses(rawValue: 1 << 13)
 
-    /// The name under which the node's own records keep what CONFIG SET chose.
+    /// The key of the internal record that stores the value from CONFIG SET.
     static let storedName = Array("_notify-keyspace-events".utf8)
 
     /// Redis' letters, in its order. Letters for types that do not exist here are accepted and
@@ -136,7 +136,7 @@ extension Shard {
     ) {
         let chosen = unsafe KeyEventClasses(
             rawValue: state.pointee.keyEvents.load(ordering: .relaxed))
-        // Names of keys in somebody's own space are nobody else's business.
+        // Key names in a user's private space must not be revealed to others.
         guard !chosen.isDisjoint(with: event.classes), store.tables[table].space == .shared else {
             return
         }

@@ -17,7 +17,7 @@ struct KeyHashes {
     var isEmpty: Bool { all.isEmpty }
     var count: Int { all.count }
 
-    /// Makes room for `count` hashes, while there are none. Otherwise the table would be built anew
+    /// Makes room for `count` hashes, in an empty set. Otherwise the table would be built anew
     /// again and again, and for half a million hashes that takes tens of milliseconds.
     /// One call clears at most 256 KiB. False: call again, before the first `insert`.
     mutating func reserve(_ count: Int) -> Bool {

@@ -29,9 +29,10 @@ import Wire
     var work: Work
     /// The last changes of the keys when the command began, as one number.
     var seen: UInt64 = 0
-    /// What the command has put together of members so far. `RESPState.members` during a step.
+    /// The members that the command has collected so far. During a step they are in
+    /// `RESPState.members`.
     var gathered = MemberBuffer()
-    /// It changes its key in several steps, and has written the first of them to the log.
+    /// The command changes its key in several steps, and has written the first of them to the log.
     var isWriting = false
     /// The log position of its last change, for its transaction.
     var last: CommitPosition = 0
@@ -130,7 +131,7 @@ extension Shard {
         }
     }
 
-    /// A command may look at all members of the collections it names, or at those it answers with.
+    /// A command may visit all members of its collections, or only those that it returns.
     private mutating func effortOfMembers(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> Int {
@@ -139,7 +140,7 @@ extension Shard {
             case .hrandfield, .srandmember, .zrandmember: true
             default: false
             }
-        // How many members take a microsecond.
+        // Members processed per microsecond.
         let speed = facts.hasOneKey && !facts.flags.contains(.write) ? 32 : 4
         var effort = 1
         for place in facts.keys(words) {
@@ -287,7 +288,8 @@ extension Shard {
     private mutating func continueCommand(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
         let state = unsafe resp
         let (head, words) = unsafe (long.pointee.head, long.pointee.words)
-        // A hash loses its expired fields first, and none while the command goes through it.
+        // Expired fields of a hash are removed first. None are removed while the command iterates
+        // over it.
         if unsafe long.pointee.seen == 0, head.facts.hasOneKey,
             let record = unsafe hashWithExpired(
                 words[Int(head.facts.firstKey)], head.context.table),
@@ -384,8 +386,8 @@ extension Shard {
         return isDone
     }
 
-    /// Whether a key of the command has changed since its last step: it has expired or was evicted. Then
-    /// the command starts again with what there is now.
+    /// Whether a key of the command has changed since its last step: it has expired or was evicted.
+    /// Then the command starts again with the current data.
     private mutating func hasChanged(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
         let (head, words) = unsafe (long.pointee.head, long.pointee.words)
         var seen: UInt64 = 1
@@ -414,7 +416,7 @@ extension Shard {
         return true
     }
 
-    /// Frees a command, releases its lock, and runs what waited for it.
+    /// Frees a command, releases its lock, and runs the requests that waited for it.
     private mutating func end(_ long: UnsafeMutablePointer<LongCommand>) {
         let (hold, followers) = unsafe (long.pointee.hold, long.pointee.followers)
         // The words of a long command are counted as client memory until here, because many such

@@ -30,11 +30,11 @@ enum PartStep: UInt8 {
     case allow
     /// Returns a record as a block of bytes; null if the key does not exist.
     case dump
-    /// The same of a record that is only read.
+    /// Like `dump`, for a record that is only read.
     case lend
-    /// The whole command, with such records of other shards.
+    /// Runs the whole command, with the records that other shards have lent.
     case borrow
-    /// Clients that wait for elements: one comes, one leaves, one is called.
+    /// For blocking commands: a client starts to wait, stops waiting, or is woken.
     case wait, leave, call
     /// Writes a record from such a block.
     case restore
@@ -69,7 +69,8 @@ enum PartStep: UInt8 {
     var libVersion: [UInt8] = []
     /// The user name of the last successful login.
     var user: [UInt8] = []
-    /// The lower half of the identifier of the API key that logged in; 0: it was a user's secret.
+    /// The lower half of the identifier of the API key that logged in; 0: the login used a user's
+    /// secret.
     var apiKey: UInt64 = 0
     var apiKeyEndsAtMs = Int64.max
     /// The user name of a login that is in progress.
@@ -88,7 +89,7 @@ enum PartStep: UInt8 {
     var patterns = Channels.Own()
     var shardedChannels = Channels.Own()
     var isMonitor = false
-    /// CLIENT PAUSE holds its next command up.
+    /// CLIENT PAUSE is delaying this connection's next command.
     var isPaused = false
     /// The subcommand of `lastCommand`, if that has any.
     var lastSubcommand = ""

@@ -11,18 +11,18 @@ import Wire
     var value = ByteRoom()
     /// A buffer for the text of a value that is stored in another form.
     var text = ByteRoom()
-    /// Where collections are put together that are then stored, or answered.
+    /// A buffer to build a collection in, before it is stored or sent as a reply.
     var members = MemberBuffer()
-    /// Records that other shards lend the command that is carried out just now: the words that carry
-    /// them, and the place of each key's block among these.
+    /// The records that other shards have lent to the current command: the words that carry them,
+    /// and the position of each key's block in those words.
     var lent: (words: RESPWords, places: [[UInt8]: Int])? = nil
     /// Clients that wait for elements of this shard's keys.
     var waiting = WaitingClients()
-    /// Commands of this shard's clients that wait on several shards, by the places of their replies, and
-    /// those that a key has called.
+    /// Blocked commands of this shard's clients that wait on several shards, by reply ticket; and
+    /// the tickets of those that were woken.
     var parked: [UInt64: ParkedCommand] = [:]
     var called: [UInt64] = []
-    /// Whether the command that is carried out just now may wait, and what it waits for.
+    /// Whether the current command may block, and what it waits for.
     var mayWait = false
     var waits: (kind: ValueKind, ms: UInt64)? = nil
     var isServingWaiting = false
@@ -90,7 +90,7 @@ import Wire
     var monitors: Set<UInt32> = []
     /// Connections of this shard whose next command CLIENT PAUSE holds up.
     var paused: [UInt32] = []
-    /// The connection whose command is carried out just now; nil: that of another shard.
+    /// The connection of the current command; nil: the connection is on another shard.
     var served: UInt32? = nil
     /// Keys that changed in this turn. Collected only while some client of the node uses tracking.
     var invalidated = InvalidatedKeys()

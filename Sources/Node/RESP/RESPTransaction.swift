@@ -72,8 +72,8 @@ import Wire
     /// it.
     var claimed = (command: 0, word: 0)
 
-    /// Of a command that waits for elements: until when (0: for ever), the shards that call its client, and
-    /// whether it goes on waiting.
+    /// For a blocking command: its deadline (0: none), the shards that will wake its client, and
+    /// whether it keeps waiting.
     var waitsUntilMs: UInt64? = nil
     var waitsOn: [Int] = []
     var isParked = false

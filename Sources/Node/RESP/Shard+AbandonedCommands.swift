@@ -3,10 +3,10 @@ import Machine
 import Wire
 
 extension Message {
-    /// Between the shard that carries out a long command and the one that has its client.
+    /// A message between the shard that runs a long command and the shard of the command's client.
     struct Abandoned {
         var kind = Kind.abandoned
-        /// Whether the client is asked for, or known to be gone.
+        /// True: asks whether the client is still there. False: reports that it is gone.
         var isQuestion: Bool
         /// The command has taken long already.
         var isOld = false
@@ -16,13 +16,13 @@ extension Message {
 
 /// Long commands that nobody waits for any more.
 ///
-/// One that only reads is ended. One that writes is carried out: a client may send it and leave, and
-/// expect that it is done.
+/// A read is cancelled. A write still runs, because a client may send it, disconnect, and expect it
+/// to take effect.
 extension Shard {
-    /// How often another shard is asked for its client.
+    /// How often another shard is asked whether the client is still there.
     private static var askEveryMs: UInt64 { 100 }
-    /// A client that sends no more may still read, or be gone: nothing tells them apart. It waits for so
-    /// long at most.
+    /// A client that has half-closed its connection may still read, or may be gone: the two cases
+    /// look the same. Its command runs for at most this long.
     static var halfOpenMsMax: UInt64 { 1000 }
 
     /// Ends a command whose client has left, before its next step.

@@ -156,7 +156,7 @@ extension Shard {
         } else {
             unsafe state.pointee.out.null()
         }
-        // Channels of a cluster's shards are counted by themselves.
+        // Sharded channels are counted separately.
         let isSharded = command == .ssubscribe || command == .sunsubscribe
         unsafe state.pointee.out.integer(
             isSharded
@@ -197,7 +197,7 @@ extension Shard {
     /// Delivers a message to this shard's subscribers, and replies with their number.
     mutating func publish(_ words: RESPWords, into out: inout RESPWriter) {
         out.integer(unsafe deliver(words[1], words[2]) { _ in true })
-        // Every shard comes here, and one of them tells the other nodes.
+        // Every shard runs this, so only one of them forwards the message to the other nodes.
         if number == 0 { unsafe publishToNodes(words[1], words[2], isSharded: false) }
     }
 
@@ -242,7 +242,8 @@ extension Shard {
     mutating func deliverKeyEvent(_ words: RESPWords, _ context: RESPContext) {
         let rules = rules(of: context.table)
         let owner = context.asker.principal
-        // A client whose credential names topics gets none of these: they are about all keys.
+        // A client whose credential names topics gets no keyspace notifications, because they cover
+        // all keys.
         _ = unsafe deliver(words[1], words[2]) {
             rules.reading($0).covers(recordOf: owner, for: $0, isNamed: false)
         }
@@ -350,7 +351,8 @@ extension Shard {
             guard unsafe self.state.pointee.shardCount > 1 else {
                 return out.integer(unsafe state.pointee.channels.patternCount)
             }
-            // Each shard names its patterns, because two may have the same.
+            // Each shard lists its patterns instead of counting them, because two shards may have
+            // the same pattern.
             unsafe out.array(state.pointee.channels.patternCount)
             unsafe state.pointee.channels.forEachChannel(kind: .pattern) { unsafe out.bulk($0) }
         default: help(.pubsub, into: &out)

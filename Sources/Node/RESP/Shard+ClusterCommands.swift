@@ -6,7 +6,7 @@ extension Shard {
     /// WAIT answers after this time at the latest: it keeps a slot even if its client has left.
     private static var waitMsMax: Int64 { 60_000 }
 
-    /// Whether the records that a command writes depend on what it finds.
+    /// Whether a command's writes depend on the data that it reads.
     static func readsFirst(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
         switch facts.command {
         case .setex, .psetex, .mset, .del, .unlink, .flushdb, .flushall: return false
@@ -16,7 +16,7 @@ extension Shard {
                 return unsafe word.isOption("nx") || word.isOption("xx") || word.isOption("get")
                     || word.isOption("keepttl")
             }
-        // It stores the count in the value.
+        // PFCOUNT stores the count in the value.
         case .pfcount: return true
         default: return facts.flags.contains(.write) || facts.command.mayWriteByScript
         }

@@ -179,7 +179,7 @@ extension Shard {
         switch facts.command {
         case .mset, .msetnx:
             guard settings.quota != nil else { return nil }
-            // The keys may lie on other shards, so each counts as new.
+            // The keys may be on other shards, so each counts as new.
             let bytes = (1..<words.count).reduce(0) { unsafe $0 + words[$1].count }
             return fitsQuota(keys: words.count / 2, bytes: bytes, context.asker)
                 ? nil : Self.overQuota
@@ -222,8 +222,8 @@ extension Shard {
     /// and remembered while it waits.
     private static var waitedKeysMax: Int { 1024 }
 
-    /// Whether the client may wait for these keys; if not, the error has been written. Checked before
-    /// the keys are locked: nobody may lock keys that are closed to them.
+    /// Whether the client may wait for these keys; if not, the error has been written. Checked
+    /// before the keys are locked: a client must not lock keys that it may not access.
     private mutating func mayWait(
         _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
@@ -306,7 +306,7 @@ extension Shard {
             // The connection's next command may call a function, so it has to wait for this one.
             return unsafe coordinate(line, session, facts, words)
         case .ping where unsafe hasOverdueScript && mayAdminister(session):
-            // A client that can end the script learns of it, as in Redis. Others are served.
+            // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
             unsafe state.pointee.out.error(Self.busyScript)
         case .save:
             countCommand(facts)

@@ -72,7 +72,7 @@ extension Shard {
         guard words.count % 2 == 0 else {
             return unsafe wrongSubcommandArity(.config, words[1], into: &out)
         }
-        // Everything is looked at before anything is changed.
+        // Validate all parameters before changing any.
         var tuned: [(String, String)] = []
         var names = Set<String>()
         for place in stride(from: 2, to: words.count, by: 2) {

@@ -109,7 +109,7 @@ extension Shard {
         unsafe findClaims(place)
     }
 
-    /// A command that has waited for elements tries again. False: the log has no room for its end.
+    /// Retries a blocked command. False: the log has no room for the transaction's end record.
     mutating func begin(again parked: ParkedCommand, _ ticket: UInt64) -> Bool {
         let reservedBytes = unsafe TransactionEnd.bytes(others: state.pointee.shardCount - 1)
         guard reserveLog(reservedBytes) else { return false }

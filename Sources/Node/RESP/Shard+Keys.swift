@@ -81,7 +81,7 @@ extension Shard {
         }
     }
 
-    /// What Redis would keep a value as.
+    /// The encoding that Redis would use for the value.
     mutating func encoding(of record: Record) -> StaticString {
         if record.kind == .list { return "quicklist" }
         if record.kind.hasMembers { return unsafe encoding(of: Members(record.value)) }
@@ -141,7 +141,7 @@ extension Shard {
         let found = unsafe look(source, context, into: &out)
         if case .refused = found { return true }
         guard case .record(let record) = found else {
-            // Both have expired if a part is copied already.
+            // If a part was already copied, both the source and the target have expired.
             if walk.isChanging { out.ok() } else { out.error("ERR no such key") }
             return true
         }
@@ -276,7 +276,7 @@ extension Shard {
         let found = unsafe look(words[1], context, into: &out)
         if case .refused = found { return true }
         guard case .record(let record) = found else {
-            // Both have expired if a part is copied already.
+            // If a part was already copied, both the source and the target have expired.
             out.integer(walk.isChanging ? 1 : 0)
             return true
         }
@@ -316,7 +316,7 @@ extension Shard {
         _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
     ) -> RESPContext? {
         guard let number = unsafe integer(words[2], into: &out) else { return nil }
-        // A tenant's databases are its own.
+        // Each tenant has its own databases.
         guard let table = databaseTable(number, beside: context.table) else {
             out.error("ERR DB index is out of range")
             return nil
@@ -635,8 +635,9 @@ enum RESPDatabases {
 }
 
 extension Shard {
-    /// The table of a database, created if needed; nil: there is no such database. `beside` is a table
-    /// that the client has now: who has logged in with an API key stays in their own space.
+    /// The table of a database, created if needed; nil: there is no such database. `beside` is a
+    /// table that the client uses now: a client that logged in with an API key stays in its own
+    /// space.
     mutating func databaseTable(_ database: Int64, beside: TableNumber? = nil) -> TableNumber? {
         guard database >= 0, database < Int64(RESPDatabases.count) else { return nil }
         var name = Tables.databaseName(database)

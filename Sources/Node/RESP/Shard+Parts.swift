@@ -342,7 +342,7 @@ extension Shard {
         let source = unsafe Array(words[1])
         let isMove = facts.command == .move
         let target = unsafe isMove ? source : Array(words[2])
-        // What is renamed or moved is gone from its old place afterwards.
+        // RENAME and MOVE delete the source key.
         let isRename = facts.command != .copy
         var copying = CopyOptions(
             replaces: facts.command == .rename, table: context.table, database: context.database)

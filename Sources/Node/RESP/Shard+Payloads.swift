@@ -28,7 +28,7 @@ extension Shard {
             } else if unsafe option.isOption("absttl") {
                 isAbsolute = true
             } else if hasNext, unsafe option.isOption("idletime") || option.isOption("freq") {
-                // How long it was unused elsewhere does not matter here.
+                // IDLETIME and FREQ are validated but ignored.
                 guard let number = unsafe integer(words[place + 1], into: &out) else { return }
                 guard number >= 0, unsafe option.isOption("idletime") || number <= 255 else {
                     return unsafe option.isOption("freq")

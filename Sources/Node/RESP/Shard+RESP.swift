@@ -208,7 +208,7 @@ extension Shard {
             flushReplies(line)
             let left = here.count - size
             if line.flags.contains(.awaitsHome) {
-                // The command's last byte stays in the input, and completes it once more.
+                // The command's last byte stays in the input, so that the retry completes it again.
                 arriving.count = size - 1
                 arriving.parser = RESPRequestParser()
                 return count - left - 1

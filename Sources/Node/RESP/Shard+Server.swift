@@ -30,7 +30,8 @@ extension Shard {
                 return out.error("ERR timeout is not an integer or out of range")
             }
             guard timeout >= 0 else { return out.error("ERR timeout is negative") }
-            // A single node has no replicas, and inside MULTI a member cannot wait for its own.
+            // A single node has no replicas, and inside MULTI a cluster member cannot wait for its
+            // replicas.
             out.integer(0)
         case .bgsave, .lastsave, .bgrewriteaof: saveCommand(facts, words, into: &out)
         case .replicaof, .slaveof:
@@ -92,7 +93,8 @@ extension Shard {
             var text =
                 "\(id) \(address.host):\(address.port)@\(address.port) myself,master - 0 0 1 "
                 + "connected 0-16383\n"
-            // Every node has all slots. A client that knows one master for each takes this one.
+            // Every node has all slots. This node reports itself as the master, for clients that
+            // expect one master per slot.
             for node in nodes where !node.isMe {
                 let other = ClusterAddress(node.address)
                 text += "\(Self.clusterID(node.nodeID)) \(other.host):\(other.port)@\(other.port) "

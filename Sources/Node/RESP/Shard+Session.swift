@@ -120,7 +120,7 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
         name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer
     ) {
-        // Clients that know only a password send the name of Redis' user for that.
+        // Clients that have only a password send Redis' user name `default`.
         if settings.hasAdmin, unsafe name.bytes.equals("default") {
             var admin = Array("admin".utf8)
             return unsafe admin.withUnsafeMutableBytes { name in
@@ -188,14 +188,15 @@ extension Shard {
             unsafe session.pointee.user = unsafe session.pointee.userAsked
             unsafe session.pointee.apiKey = 0
             unsafe session.pointee.apiKeyEndsAtMs = .max
-            // A user's secret opens the shared space, whoever was logged in before.
+            // A login with a user's secret switches to the shared space, regardless of the previous
+            // login.
             let before = unsafe session.pointee.context.table
             if store.tables[before].space != .shared, let table = databaseTable(0) {
                 unsafe session.pointee.context.table = table
                 unsafe session.pointee.context.database = 0
             }
-            // What Redis clients on this machine have written without a user stays theirs when they
-            // log in. Anybody else gets no right to it by having an account.
+            // Local Redis clients keep access to records written without a user after they log in.
+            // An account alone gives no right to those records.
             unsafe session.pointee.context.asker =
                 unsafe session.pointee.isTrusted ? caller.asker.adding(.ownerless) : caller.asker
             unsafe setLimits(

@@ -21,14 +21,15 @@ extension Shard {
         walk.isSliced && (walk.isChanging || valueBytes > Self.wholeBytesMax)
     }
 
-    /// Whether the log and the quota have room for all parts. Without it, a part of the value would be written.
+    /// Whether the log and the quota have room for all parts. Without this check, only a part of
+    /// the value would be written.
     private mutating func canBegin(_ bytes: Int, _ asker: Asker, into out: inout RESPWriter) -> Bool
     {
         guard fitsQuota(keys: 0, bytes: bytes, asker) else {
             writeFailure(.overQuota, into: &out)
             return false
         }
-        // The log takes no more than this in one piece, and it grows while it is written.
+        // The log reserves at most this much at once, and grows as the parts are written.
         let asked = min(bytes + bytes / 4, 32 << 20)
         if hasLogRoom(changes: 2, valueBytes: asked) { return true }
         writeFailure(.unwritable, into: &out)

@@ -383,9 +383,9 @@ extension Shard {
         return write(command, context, event, into: &out)
     }
 
-    /// Replaces a part of a key's text, and answers how long it is now; nil when the error has been
-    /// written. If the value is stored as bytes, only the part is written, to memory and to the log. Any
-    /// other value is stored anew, as bytes.
+    /// Replaces a part of a key's text, and returns the new length; nil when the error has been
+    /// written. If the value is stored as bytes, only the part is written, to memory and to the
+    /// log. Any other value is stored anew, as bytes.
     mutating func replace(
         _ removed: Range<Int>, of record: Record?, with added: UnsafeRawBufferPointer,
         _ key: UnsafeRawBufferPointer, _ context: RESPContext, _ event: KeyEvent,
@@ -442,8 +442,8 @@ extension Shard {
         if let count { out.integer(count) }
     }
 
-    /// Writes over a part of a key's text, which ends at `end`. Zeros fill a gap behind it. Answers how
-    /// long the text is now; nil when the error has been written.
+    /// Overwrites a part of a key's text, which ends at `end`. A gap after the old end is filled
+    /// with zeros. Returns the new length; nil when the error has been written.
     mutating func write(
         _ added: UnsafeRawBufferPointer, at start: Int, of record: Record?, end: Int,
         _ key: UnsafeRawBufferPointer, _ context: RESPContext, _ event: KeyEvent,

@@ -1,4 +1,4 @@
-/// What a shard asks of the protocol that a connection speaks.
+/// The interface between a shard and the protocol of a connection.
 ///
 /// To add a protocol: a folder with a type that conforms to this, a case in `Connection.Session`,
 /// and a row in each switch of `Shard+Sessions`, where `beginSession` chooses the protocol by the
@@ -17,7 +17,7 @@ protocol Conversation {
     /// The deadline that `rest` set has passed.
     static func expire(_ line: Line, in shard: inout Shard)
 
-    /// The node is shutting down: ends the conversation in the protocol's own words, or closes the
+    /// The node is shutting down: ends the conversation as the protocol prescribes, or closes the
     /// connection if nothing is in progress.
     static func drain(_ line: Line, in shard: inout Shard)
 

@@ -1,9 +1,9 @@
 import Machine
 import Synchronization
 
-/// State that all shards of a node share: a few counters, which change when a connection opens or
-/// closes and when a body does not fit one buffer, never for an ordinary request; and the figures
-/// that each shard publishes at the end of a turn.
+/// State that all shards of a node share: a few counters, and the figures that each shard publishes
+/// at the end of a turn. The counters change when a connection opens or closes and when a body does
+/// not fit one buffer, never for an ordinary request.
 @safe struct NodeState: ~Copyable {
     enum Stage: UInt8, AtomicRepresentable {
         case serving
@@ -30,7 +30,7 @@ import Synchronization
     /// Clients that use CLIENT TRACKING.
     let trackers = Atomic<Int>(0)
     let scripts = Scripts()
-    /// What Redis' own commands about the server share: SLOWLOG, MONITOR, CLIENT PAUSE, CONFIG SET.
+    /// Shared state of the Redis server commands: SLOWLOG, MONITOR, CLIENT PAUSE, CONFIG SET.
     let desk = ServerDesk()
     /// The counters at the last CONFIG RESETSTAT. INFO counts from there.
     let countedBefore = Guarded(CountedBefore())

@@ -2,8 +2,8 @@ import HTTP2
 import Machine
 import Wire
 
-/// Which protocol a connection speaks, and the switches that lead to it: the only place that knows
-/// all protocols.
+/// Detects a connection's protocol and dispatches to it. This is the only place that knows all
+/// protocols.
 extension Shard {
     /// Serves as many of the bytes as this turn allows and returns how many were used.
     ///
@@ -94,7 +94,7 @@ extension Shard {
         case .webSocket: WebSocketConversation.rest(line, in: &self)
         case .http2: HTTP2Conversation.rest(line, in: &self)
         case .unknown:
-            // A handshake has as long as a request's head.
+            // A TLS handshake has the same timeout as a request's head.
             guard isInHandshake(line) else { return HTTPConversation.rest(line, in: &self) }
             if line.deadlineMeaning != .head {
                 setDeadline(line, .head, after: settings.headerTimeoutMs)

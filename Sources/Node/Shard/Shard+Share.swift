@@ -8,9 +8,9 @@ import Machine
 extension Shard {
     /// The longest share. The request that is being served at its end is finished.
     private static var shareNs: UInt64 { 250_000 }
-    /// The time in a turn for all connections together that have input left from the turn before.
+    /// The total time per turn for connections that have input left from the previous turn.
     private static var resumedNs: UInt64 { 1_000_000 }
-    /// The clock is read when the requests left of a share are a multiple of this.
+    /// The clock is read when the number of requests left in a share is a multiple of this.
     static var clockedRequests: Int32 { 32 }
 
     func isShareOver() -> Bool { Clock.monotonicNs() &- turn.shareStartNs > Self.shareNs }

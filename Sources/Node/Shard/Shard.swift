@@ -163,7 +163,8 @@ import Wire
         if transport.carriers.count > 0 || transport.handshakes.count > 0 { return 0 }
         if transport.runnable.count > 0 {
             if transport.pool.isExhausted { return Self.exhaustedRetryMs }
-            // The shard that has to empty its mailbox may need this processor.
+            // Do not spin while a mailbox is full: the shard that must empty it may need this
+            // processor.
             if !mail.awaitsMailRoom { return 0 }
         }
         if hasLongCommands || hasTransactionWork || wasCalled { return 0 }

@@ -19,8 +19,8 @@ import Wire
     /// Memory for all short output and split input of this shard.
     var blockPoolBytes = blockPoolBytesMax
     var connectionsMax = 1024
-    /// Refused connections that get a reply at a time, on one shard. When there are more, the
-    /// others are closed without a reply.
+    /// How many refused connections of one shard may wait for an error reply at a time. Further
+    /// ones are closed without a reply.
     var refusalsMax = ShardSettings.refusalsOfNodeMax
     var testRoutes = false
     /// Requests of one connection that may be pending on other shards.
@@ -49,7 +49,7 @@ import Wire
     /// After a connection has used its whole share of a turn, its share of the next turn is divided
     /// by this.
     static let greedyPart: Int32 = 4
-    /// What JSON around the largest value may add to a body.
+    /// Extra body bytes allowed for the JSON around the largest value.
     static let bodyBytesBeyondValue = 64 * 1024
     /// A peer that receives nothing of a block for this long is gone or hostile.
     static let sendStallMs: UInt64 = 30_000
@@ -73,8 +73,8 @@ import Wire
     static let inputShare = 4
     /// Blocks of replies queued for one connection before its next request waits: 256 KiB.
     static let outputBlocksMax: UInt32 = 16
-    /// Blocks of HTTP/2 frames made ahead of their client. What is not a frame yet can still change its
-    /// order.
+    /// The most blocks of HTTP/2 frames queued for a client. Output that is not framed yet can
+    /// still be reordered.
     static let frameBlocksMax: UInt32 = 4
     /// Bytes of replies that one connection may keep until the replies before them are ready. One
     /// more reply may exceed this.
@@ -83,8 +83,8 @@ import Wire
     static let streamBlocksMax: UInt32 = 4
     /// The most that all short output and split input of a shard may take.
     static let blockPoolBytesMax = 64 << 20
-    /// The pools of all shards get the memory for clients divided by this. It is reserved for them,
-    /// so that short replies are possible whatever else is held.
+    /// The client memory divided by this is reserved for the block pools of all shards. So short
+    /// replies are possible even when the rest is used up.
     static let poolsPart = 4
     /// Pending requests of a connection whose replies are not counted as client memory in advance.
     static let uncountedAnswers: UInt32 = 8
@@ -99,7 +99,7 @@ import Wire
     static let copiedBytesMax = 64 * 1024
     /// How long a read of a long value waits for memory before it is refused.
     static let roomWaitMs: UInt64 = 5_000
-    /// How often it checks for memory meanwhile.
+    /// How often a waiting read checks for memory.
     static let roomRetryMs: UInt64 = 10
     /// The least room for a reply. Every head fits together with a short body, so a reply checks
     /// for room only once.

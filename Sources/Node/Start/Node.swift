@@ -192,7 +192,7 @@ public enum Node {
         return 0
     }
 
-    /// What to open in a browser on this machine. An address for all interfaces is none to go to.
+    /// The URL to open in a local browser. A wildcard address is replaced by the loopback address.
     static func homePage(at address: String) -> String {
         for every in ["0.0.0.0:", "[::]:"] where address.hasPrefix(every) {
             return "http://127.0.0.1:\(address.dropFirst(every.utf8.count))"
@@ -299,7 +299,7 @@ public enum Node {
         }
     }
 
-    /// How the node's owner gets to write, in one line.
+    /// Logs one line that tells the operator how to get write access.
     private static func sayWhoGetsIn(
         _ settings: ShardSettings, bound: String, directory: String, _ log: Log
     ) {
@@ -358,7 +358,7 @@ public enum Node {
         let memory = configuration.memoryBytesMax ?? Memory.available().map { $0 / 4 * 3 }
         guard let memory else { return settings }
         settings.memoryBytesMax = memory / shardCount
-        // Some address space to spare, but no more: it can be limited, too.
+        // Reserve only a moderate surplus of address space, because that can be limited, too.
         settings.addressBytes = min(
             settings.addressBytes, max(1 << 30, 4 * settings.memoryBytesMax))
         guard settings.memoryBytesMax >= Configuration.memoryBytesOfShardMin else {

@@ -21,7 +21,7 @@ import Synchronization
     let contentTypes: ContentTypes
     let usage: UsageBook
     let accounts: AccountSettings
-    /// Of `/v1` where there is no `--rate`; with it, of all requests.
+    /// Limits all requests with `--rate`, and only `/v1` requests without it.
     let rates: ServedRates
     let certificates: Certificates?
     let database: DatabaseExchange?

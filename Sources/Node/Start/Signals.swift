@@ -8,8 +8,9 @@ struct Signals {
         var set = ending
         unsafe sigaddset(&set, SIGHUP)
         unsafe pthread_sigmask(SIG_BLOCK, &set, nil)
-        // These must not end the process, also where nobody waits for them: writing to a closed connection (the send reports the
-        // error), a closed terminal, and the signals of log rotation and monitoring tools.
+        // Ignore the signals that must not end the process, even when no thread waits for them.
+        // They come from a write to a closed connection (the send reports the error), a closed
+        // terminal, log rotation and monitoring tools.
         for number in [SIGPIPE, SIGHUP, SIGUSR1, SIGUSR2] { signal(number, SIG_IGN) }
         return Signals()
     }
@@ -30,7 +31,7 @@ struct Signals {
         return signal > 0 ? signal : nil
     }
 
-    /// The same, and SIGHUP. nil: waits for ever.
+    /// Like `wait`, but also returns SIGHUP. A nil timeout waits for ever.
     func waitOrReload(timeoutMs: UInt64?) -> Int32? {
         var set = Self.ending
         unsafe sigaddset(&set, SIGHUP)

@@ -2,22 +2,22 @@ import Glibc
 import Keyspace
 import Machine
 
-/// The content types of stored bytes and their numbers, the same on every shard. A record has the number,
-/// what leaves the process has the text.
+/// Maps content types to numbers, the same on every shard. Records in memory store the number. Data
+/// that leaves the process contains the text.
 ///
-/// A type gets its number when it is first met and keeps it for the life of the process. A text is
-/// never moved, and its number is handed out only after the text was written. So texts are read
-/// without a lock.
+/// A type gets its number on first use and keeps it for the life of the process. A text is never
+/// moved, and its number is handed out only after the text was written. So texts are read without a
+/// lock.
 @safe final class ContentTypes: @unchecked Sendable {
-    /// A record has 16 bits for it.
+    /// A record stores the number in 16 bits.
     static let countMax = 1 << 16
     static let bytesMax = 255
 
-    /// What bytes are of which nothing is said: those that Redis clients write, too.
+    /// The type of values that were written without one, including those from Redis clients.
     static let unknown: UInt16 = 0
     static let json: UInt16 = 1
 
-    /// They always have a number, even if somebody uses up all others.
+    /// These types always have a number, even if clients use up all other numbers.
     private static let common: [StaticString] = [
         "application/octet-stream", "application/json", "application/x-www-form-urlencoded",
         "text/plain", "text/plain; charset=utf-8", "text/plain;charset=UTF-8", "text/html",
@@ -46,7 +46,7 @@ import Machine
 
     deinit { unsafe free(texts) }
 
-    /// nil: it is too long, or there are too many others.
+    /// nil: the text is too long, or there are too many types.
     func number(of text: UnsafeRawBufferPointer) -> UInt16? {
         if unsafe text.isEmpty { return Self.unknown }
         guard text.count <= Self.bytesMax else { return nil }
@@ -63,10 +63,10 @@ import Machine
         }
     }
 
-    /// Good to the end of the process.
+    /// The bytes stay valid until the process ends.
     func text(_ number: UInt16) -> UnsafeRawBufferPointer { unsafe texts[Int(number)] }
 
-    /// As logs and snapshots write it: nothing, where nothing is said of the bytes.
+    /// The content type as logs and snapshots store it; empty if the type is unknown.
     func stored(_ record: Record) -> UnsafeRawBufferPointer {
         let number = record.contentType
         return unsafe number == Self.unknown

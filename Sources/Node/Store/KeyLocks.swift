@@ -57,7 +57,7 @@ import Wire
     private var checked = 0
 
     var isEmpty: Bool { held.isEmpty && queue.isEmpty }
-    /// From the oldest request that waits to the next one that will.
+    /// The numbers from the oldest waiting request up to the next unused number.
     var waitingNumbers: Range<Int> { queue.numbers }
 
     /// Whether a request has to wait for a lock, or for a request that came earlier.

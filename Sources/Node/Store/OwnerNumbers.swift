@@ -7,12 +7,12 @@ import Synchronization
 /// The users and their numbers, the same on every shard. Records in memory store the number of
 /// their owner.
 ///
-/// A user has an identifier that never changes, the `sub` of their tokens, and a name to show. A
+/// A user has a display name and an identifier that never changes, the `sub` of their tokens. A
 /// user gets a number when first seen, and keeps it for the life of the process. Records refer to
-/// it, so no user is ever removed. Everything that leaves the process, above all the log, contains
-/// the identifier instead. Users lie in memory that never moves, and are counted only when they are
-/// complete. So any shard reads them without a lock. Only the search for a number takes the lock,
-/// which happens when a token is seen for the first time.
+/// the number, so no user is ever removed. Everything that leaves the process, above all the log,
+/// contains the identifier instead. Entries never move in memory, and are counted only when they
+/// are complete. So any shard reads them without a lock. Only the search for a number takes the
+/// lock, which happens when a token is seen for the first time.
 ///
 /// This struct is a handle: every shard has a copy, and all copies refer to the same registry.
 /// `admin` is `Principal.system`, who may overwrite every record. The anonymous user has the empty

@@ -1,9 +1,9 @@
 import Keyspace
 import Machine
 
-/// Tables for the node's own records. They lie in the store like all others, so they are logged,
-/// recovered and, one day, replicated in the same way. Their names begin with `_`, which users'
-/// tables may not, so no request can name them.
+/// Tables for the node's internal records. They are stored like all others, so they are logged and
+/// recovered in the same way. Their names begin with `_`, which is forbidden for users' tables, so
+/// no request can name them.
 ///
 /// They are the first tables of every node, so their numbers are constants.
 enum ReservedTable {
@@ -17,7 +17,7 @@ enum ReservedTable {
     /// A cleared table and the shard that cleared it → nothing. The record's stamp says up to which
     /// change the table was cleared.
     static let cleared: TableNumber = 3
-    /// What has ended before its time: the identifier of a login or a user → `EndedLogins.End`.
+    /// Revocations: the identifier of a login or a user → `EndedLogins.End`.
     static let logins: TableNumber = 4
     /// The identifier of an API key → `StoredKey`.
     static let apiKeys: TableNumber = 5

@@ -1,13 +1,13 @@
 import Keyspace
 
-/// Whose records of one table somebody may see, or change, at this moment. `Keyspace/Access.swift`
-/// decides; this brings the table's rules and the credential's topics to it. It holds for a turn at most:
-/// it refers to the shard's own memory, and rules change.
+/// Which records of one table a client may read or change right now. `Keyspace/Access.swift`
+/// decides; this type supplies the table's rules and the credential's topics. It is valid for one
+/// turn at most, because it points into the shard's memory and rules can change.
 @safe struct Access {
     let reach: OwnerSet
     private let asker: Asker
     private let use: Grants.Use
-    /// Both only where the reach depends on the key.
+    /// `table` and `topics` are set only if access depends on the key.
     private let table: UnsafeRawBufferPointer
     private let topics: UnsafeRawBufferPointer
 
@@ -45,14 +45,14 @@ import Keyspace
         reach.admits(isNamed: unsafe isNamed(key))
     }
 
-    /// Whether the asker may list the keys that begin like this, and subscribe to them. They get those
-    /// that `covers` lets through.
+    /// Whether the asker may list the keys with this prefix, and subscribe to them. `covers` then
+    /// filters the individual records.
     func admits(prefix: UnsafeRawBufferPointer) -> Bool {
         reach.admits(
             isNamed: unsafe Grants.touch(topics, use, table: table, prefix: prefix))
     }
 
-    /// What a write may change under this key.
+    /// The owners whose record a write to this key may change.
     @inline(__always)
     func reach(at key: UnsafeRawBufferPointer) -> OwnerSet {
         unsafe reach.contains(.onlyNamed) && !isNamed(key) ? .nothing : reach
@@ -105,7 +105,7 @@ extension Shard {
 }
 
 extension Shard {
-    /// Why a table, or a key of it, is closed to somebody who is signed in.
+    /// Why a signed-in client may not read a table or one of its keys.
     static func mayNotRead(_ rules: TableRules, _ asker: Asker) -> StaticString {
         if asker.rights.contains(.readsNothing) { return "The API key has no scope read" }
         if asker.grants != 0, rules.read != .admin {

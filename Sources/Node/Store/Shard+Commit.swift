@@ -22,8 +22,8 @@ extension Shard {
         return reply
     }
 
-    /// Passes each change of the last call to the keyspace to everything that has to know of it, in this
-    /// order. Must be called after every call that can change the keyspace, before the next one.
+    /// Passes each change of the last keyspace call to all its consumers, in the order below. Must
+    /// be called after every call that can change the keyspace, before the next one.
     mutating func recordChanges() {
         for place in 0..<store.keyspace.changeCount {
             let change = store.keyspace.change(place)
@@ -39,7 +39,7 @@ extension Shard {
         }
     }
 
-    /// A record has come, or has gone.
+    /// Updates `ownSpaceKeys` after a record was added or removed.
     @inline(never)
     private mutating func countOwnSpace(_ change: Change) {
         if Int(change.table) >= store.tables.count { store.registry.update(&store.tables) }
@@ -70,7 +70,7 @@ extension Shard {
         unsafe keeper.pointee.append(record)
     }
 
-    /// A change with names where the keyspace has numbers.
+    /// Converts a change to a log record, replacing the keyspace's numbers with names.
     @inline(__always)
     mutating func logRecord(of change: Change) -> LogRecord {
         // Another shard may have made the table since.
@@ -152,7 +152,7 @@ extension Shard {
         let committed = store.keyspace.position
         releaseHeld()
         refuseHeld()
-        // A request about many keys goes on when it gets a held answer. It may have written and replied.
+        // Releasing a held answer can resume a multi-key request, which may then write and reply.
         if store.keyspace.position != committed { commit() }
     }
 

@@ -3,11 +3,11 @@ import Machine
 
 /// Removes the expired fields of hashes, a bounded number at a time.
 extension Shard {
-    /// Fields that one step removes: all that a small hash can have.
+    /// Fields removed in one step: as many as a small hash can hold.
     static var expiredFieldsMax: Int { MemberBuffer.flatCountMax }
-    /// The time that a turn has for it.
+    /// The time per turn for removing expired fields.
     private static var expiringNsMax: UInt64 { 250_000 }
-    /// How long a hash waits that is locked, or for which there is no memory.
+    /// The retry delay for a hash that is locked, or whose update found no memory.
     private static var expiringRetryMs: Int64 { 10 }
 
     /// Runs before the requests of a turn, so that they see no expired field unless many expire at once.
@@ -15,7 +15,7 @@ extension Shard {
     mutating func expireDueFields() {
         let endNs = Clock.monotonicNs() + Self.expiringNsMax
         while let hash = store.keyspace.nextDueFields(at: turn.wallMs) {
-            // A command that runs in slices needs its hash as it was.
+            // A hash must not change while a command works on it over several turns.
             var waits = hasLocks && mustWait(hash)
             if !waits, let record = store.keyspace.expiringHash(hash, at: turn.wallMs) {
                 waits = expireFields(of: record) == .refused
@@ -29,7 +29,7 @@ extension Shard {
 
     enum ExpiredFields { case gone, more, refused }
 
-    /// One step for a hash. The record is not good afterwards.
+    /// Removes one batch of a hash's expired fields. This invalidates `record`.
     mutating func expireFields(of record: Record) -> ExpiredFields {
         var fields: [Member] = []
         unsafe Members(record.value).eachExpired(at: turn.wallMs) {

@@ -2,8 +2,8 @@ import Keyspace
 import Machine
 import Synchronization
 
-/// Shows operators that the memory limit is reached: a log line when that happens and one when
-/// there is room again, and in between a word in `/ready` and the metrics.
+/// Reports the memory limit to operators. One log line says that it is reached, another that there
+/// is room again. In between, `/ready` and the metrics show the state.
 extension Shard {
     /// A write found no room: it was refused, or records were evicted for it. `bytes` is the room
     /// that it needed.

@@ -66,12 +66,12 @@ extension Shard {
         let resp = unsafe resp
         if unsafe resp.pointee.isBlockedBySnapshot { return false }
         unsafe resp.pointee.activeWriters += 1
-        // Without room for its end the command finds no room for its first write either.
+        // If the log has no room for the end record, the command's first write fails too.
         _ = keepLogRoom(TransactionEnd.fixedBytes, for: transaction)
         return true
     }
 
-    /// Ends it. The caller releases its locks.
+    /// Ends a transaction begun by `beginWriting`. The caller releases its locks.
     mutating func endWriting(_ transaction: UInt64, hasWritten: Bool) {
         let resp = unsafe resp
         unsafe resp.pointee.activeWriters -= 1

@@ -7,22 +7,22 @@ import Machine
     var keyspace: Keyspace
     /// The keyspace has more upkeep to do in the next turn.
     var hasUpkeep = false
-    /// Free memory that the largest refused write needed: `/ready` reports the limit until there is
-    /// as much.
+    /// The free memory that the largest refused write needed. `/ready` reports the limit until this
+    /// much is free.
     var memoryWantedBytes = 0
 
     var tables: Tables
-    /// The names and settings of all tables, shared by all shards; and the generation of it that
-    /// `tables` has.
+    /// The names and settings of all tables, shared by all shards. `registryGeneration` is the
+    /// generation of the copy in `tables`.
     let registry: TableRegistry
     var registryGeneration = 0
     let owners: OwnerNumbers
     let contentTypes: ContentTypes
     /// Tables to which clients subscribed in this turn and that hold no record yet.
     var heldTables: [TableNumber] = []
-    /// Records in spaces that belong to one user. No figure that everybody may read counts them.
+    /// Records in users' private spaces. Public metrics do not count them.
     var ownSpaceKeys = 0
-    /// The changes that are being recorded are those of fields that have expired.
+    /// Set while the changes being recorded come from expired hash fields.
     var expiresFields = false
     /// Cleared tables whose records are still to be freed, and when that continues.
     var clearings: [TableClearing] = []

@@ -62,8 +62,8 @@ import Synchronization
     /// Grows with every change of a table's settings.
     var generation: Int { settings.load(ordering: .acquiring) }
 
-    /// Whether a number now means another table than in this copy. Checked before a message of
-    /// another shard is read, because its sender may use the number with the new meaning.
+    /// Whether a table number was reassigned since `copy` was updated. Checked before a message of
+    /// another shard is read, because its sender may already use the new assignment.
     @inline(__always)
     func hasRenamed(since copy: borrowing Tables) -> Bool {
         renames.load(ordering: .acquiring) > copy.changesSeen

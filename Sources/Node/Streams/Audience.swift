@@ -5,7 +5,8 @@ import Wire
 /// This shard's subscribers, and the events on their way to them.
 @safe struct Audience: ~Copyable {
     /// The most subscriptions of one shard: at a hundred bytes each they take 25 MiB. Beyond this
-    /// limit, or beyond the share of the client's address, a stream is told to come back later.
+    /// limit, or beyond the share of the client's address, the node asks the client to reconnect
+    /// later.
     static let subscriptionsMax = 262_144
     /// The most topics of one connection.
     static let topicsMax = 256
@@ -36,7 +37,7 @@ import Wire
     var nextListener = TopicIndex.none
     /// Whether everybody may see the record of the event that is being delivered.
     var currentIsForAll = true
-    /// A comment as a sign of life. All streams send the same one.
+    /// The SSE comment that serves as a heartbeat. All streams share it.
     let heartbeat: UnsafeMutablePointer<Frame>
     /// The empty line that ends a message if no id followed it.
     let messageEnd: UnsafeMutablePointer<Frame>
@@ -64,7 +65,7 @@ import Wire
         return askSerial
     }
 
-    /// A number below `bound`, to spread what would otherwise happen at the same moment.
+    /// A random number below `bound`, for jitter.
     mutating func roll(_ bound: UInt64) -> UInt64 {
         random ^= random << 13
         random ^= random >> 7
@@ -73,8 +74,8 @@ import Wire
     }
 }
 
-/// What a shard has received and not yet delivered to its subscribers, in order: events, answers to
-/// the requests of subscriptions, and notices of lost events.
+/// The queue of items that a shard has yet to deliver to its subscribers: events, catch-up pages,
+/// and notices of lost events.
 @safe struct FanOutQueue: ~Copyable {
     @safe enum Item {
         /// Removed, because a later event of the same key replaces it.

@@ -14,8 +14,8 @@ extension Message {
         var hash: UInt64
     }
 
-    /// Requests what a subscription needs before it receives changes as they happen. The topic's
-    /// bytes follow, then the key after which a list continues.
+    /// Requests the data that a subscription needs to catch up. The topic's bytes follow, then the
+    /// key after which a list continues.
     struct Ask {
         var kind = Kind.ask
         var connection: UInt32
@@ -25,7 +25,7 @@ extension Message {
         var missing: SubscriptionState.Missing
         var asker: Asker
         var isKey: Bool
-        /// The request is about one key of a subscription to many.
+        /// The request is for a single key of a multi-key subscription.
         var isOfKey: Bool
         var table: TableNumber
         var byteCount: UInt32

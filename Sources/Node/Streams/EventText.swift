@@ -1,11 +1,11 @@
 import Keyspace
 import Wire
 
-/// A change as subscribers receive it: `{"event":"Updated","table":"t","key":"k","value":{the
-/// record}}`. All other events have no value, but the `version` that the change counts as. A record
-/// that is sent because a client has subscribed, and not because it changed, has `"initial":true`.
-/// What was changed in a hash, a set or a sorted set is in `"changes"`. A long one is not sent whole:
-/// its record comes without its value.
+/// A change as subscribers receive it:
+/// `{"event":"Updated","table":"t","key":"k","value":{the record}}`. Other events have the
+/// `version` of the change instead of a value. A record that is sent because a client has
+/// subscribed has `"initial":true`. `"changes"` lists the changed members of a hash, a set or a
+/// sorted set. The record of a long collection is sent without its value.
 @safe struct EventText {
     private static let eventName: StaticString = "{\"event\":\""
     private static let tableName: StaticString = "\",\"table\":"
@@ -23,7 +23,7 @@ import Wire
     let owner: UnsafeRawBufferPointer
     let version: UInt64
     let isInitial: Bool
-    /// How a collection was changed, as `MemberEdits` has it; empty: that is not known.
+    /// The edits to a collection, in the format of `MemberEdits`; empty if they are unknown.
     var edits = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     var editedKind = ValueKind.hash
 

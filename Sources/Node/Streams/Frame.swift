@@ -61,7 +61,7 @@ import Wire
 @safe struct FramePool: ~Copyable {
     private static let classes = 10
     private static let smallestBits = 8
-    /// How much memory of free frames of one size is kept, and how much of it even if it stays
+    /// Per size class: the most memory kept in free frames, and the amount kept even if it stays
     /// unused.
     private static let keptBytesMax = 512 << 10
     private static let warmBytesMax = 4 << 10
@@ -71,7 +71,7 @@ import Wire
     private var freeCounts: InlineArray<10, Int> = .init(repeating: 0)
     /// The smallest count since the last check: this many free frames were not needed since then.
     private var fewest: InlineArray<10, Int> = .init(repeating: 0)
-    /// The size classes with more free frames than are kept for good, one bit each.
+    /// One bit for each size class whose free frames exceed `warmBytesMax`.
     private var warmClasses: UInt16 = 0
     /// The memory of all frames in use.
     private(set) var bytesInUse = 0
@@ -152,7 +152,7 @@ import Wire
         max(1, warmBytesMax >> (smallestBits + sizeClass))
     }
 
-    /// Whether many events at once have left free frames that are not used now.
+    /// Whether a burst of events has left surplus free frames.
     var mayGiveBack: Bool { warmClasses != 0 }
 
     /// Frees the frames that were not used since the last call, at most `most` of them. `freed`
@@ -215,8 +215,8 @@ extension FramePool {
             start: bytes(frame) + start, count: Int(frame.pointee.dataEnd) - start)
     }
 
-    /// Writes the prefix, which ends where the data begins. This happens only now, because only now
-    /// it is known that a subscriber needs the event.
+    /// Writes the prefix, which ends where the data begins. This is deferred until a subscriber
+    /// needs the event.
     static func writePrefix(_ frame: UnsafeMutablePointer<Frame>, origin: UInt64) {
         let keyCount = unsafe Int(frame.pointee.keyCount)
         let dataStart = unsafe Int(frame.pointee.dataStart)
@@ -250,7 +250,8 @@ extension FramePool {
         }
     }
 
-    /// A few bytes in a chunk. Without the chunk, they are between `textStart` and `dataEnd`.
+    /// A frame with a short text as an HTTP chunk. The bare text is between `textStart` and
+    /// `dataEnd`.
     mutating func make(_ text: StaticString) -> UnsafeMutablePointer<Frame> {
         let frame = unsafe make(32)
         let bytes = unsafe Self.bytes(frame)

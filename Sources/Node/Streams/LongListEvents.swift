@@ -2,15 +2,15 @@ import Keyspace
 
 /// Lists that have changed, and whose events are not written yet.
 ///
-/// A push costs the same however long its list is, but its event contains the whole list. Therefore
-/// several pushes become one event. Between such events, the shard does other work for longer than
-/// they took.
+/// A push costs the same however long its list is, but its event contains the whole list. So
+/// several pushes are conflated into one event. The pause between such events is longer than the
+/// time spent writing them.
 struct LongListEvents {
     struct Late {
         let table: TableNumber
         let hash: UInt64
         let key: [UInt8]
-        /// Of the last change.
+        /// The log position of the last change.
         var position: CommitPosition
         /// How many changes there were before the last one.
         var skipped: UInt32 = 0

@@ -13,8 +13,8 @@ import Wire
         let memory: UnsafeMutableRawPointer
     }
 
-    /// The way to another shard. A shard whose mailbox is full is *behind*: the changes that it has
-    /// not received wait in `recent`. They are lost to it only if `recent` drops them.
+    /// The state of delivery to another shard. A shard whose mailbox is full is *behind*: its
+    /// undelivered changes wait in `recent`. It loses them only if `recent` drops them.
     struct Outlet {
         var isBehind = false
         var cursor: RecentChanges.Cursor
@@ -47,7 +47,8 @@ import Wire
         outlets = Array(repeating: Outlet(cursor: recent.end), count: shards)
     }
 
-    /// Forgets topics whose subscribers did not come back, and with the last topic everything else.
+    /// Drops topics whose subscribers did not reconnect. When the last topic is gone, drops all
+    /// other state too.
     mutating func forget(at nowMs: UInt64) {
         guard nowMs > Self.keptMs else { return }
         interest.forget(leftBefore: nowMs - Self.keptMs, most: Self.forgottenPerTurn)
@@ -60,7 +61,7 @@ import Wire
     }
 }
 
-/// A part of what a subscription requested: texts of events in one piece of memory, which travels
+/// One page of a subscription's catch-up data: event texts in one allocation, which is passed
 /// between shards as a pointer.
 ///
 /// The memory begins with the head. Each entry has its own head, key and text. The key after which

@@ -15,14 +15,14 @@ extension Shard {
 
     // MARK: Requesting
 
-    /// Requests what a stream waits for, as far as it can hold the answers.
+    /// Requests a stream's catch-up data, as far as its buffer has room for the answers.
     mutating func askNext(_ number: UInt32) {
         let stream = unsafe streams.audience.streams.place(number)
         guard unsafe !stream.pointee.flags.contains(.ended),
             unsafe transport.line(stream.pointee.connection).state == .open
         else { return }
         if unsafe stream.pointee.flags.contains(.lagging) || stream.pointee.skipped > 0 {
-            // A client is told how much it missed only after it has read everything.
+            // Send `lagged` only after the client has read all earlier output.
             guard unsafe stream.pointee.heldBytes == 0 else { return }
             unsafe sendLagged(number, UInt64(stream.pointee.skipped))
             unsafe stream.pointee.skipped = 0
@@ -31,7 +31,8 @@ extension Shard {
         guard unsafe stream.pointee.pending > 0 else { return }
         var subscription = unsafe stream.pointee.firstSubscription
         while subscription != TopicIndex.none {
-            // Nothing can be sent before the head, so only what the head waits for is requested.
+            // Nothing can be sent before the reply's head, so request only the access checks that
+            // the head waits for.
             if unsafe stream.pointee.flags.contains(.headWaits),
                 !streams.audience.topics.topic(of: subscription).isKey
             {

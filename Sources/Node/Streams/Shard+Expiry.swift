@@ -2,11 +2,11 @@ import Identity
 import Keyspace
 import Machine
 
-/// The end of a credential that a stream needs: announced half a minute before, and carried out at once when
-/// its login ends.
+/// Ends streams whose credential is no longer valid. An expiry is announced 30 seconds ahead. A
+/// revocation ends the stream at once.
 extension Shard {
-    /// When something is due about the token of a connection that listens to what not everybody may read:
-    /// its client is asked for another, or it ends. nil: it needs none.
+    /// When the stream's client must be asked for a new token, or when the token expires. nil: the
+    /// stream is public and needs no token.
     mutating func tokenIsDueMs(_ line: Line) -> Int64? {
         guard case .events(let number) = line.stream else { return nil }
         let stream = unsafe streams.audience.streams.place(number)
@@ -23,12 +23,13 @@ extension Shard {
         endStream(line)
     }
 
-    /// Streams, listings, WebSockets and Redis clients of logins that have ended do so, too.
+    /// Ends the streams, listings, WebSockets and Redis sessions of revoked logins.
     mutating func endSessions() {
         let ends = accounts.authenticator.takeEnds()
         for index in transport.lineNumbers where transport.line(index).state == .open {
             let line = transport.line(index)
-            // Its reply has begun, so only the end of the connection can say that the rest is missing.
+            // A listing's reply has begun, so only closing the connection can signal that it is
+            // incomplete.
             if let listing = unsafe listing(of: line),
                 unsafe isEnded(listing.pointee.credential, ends)
             {
@@ -55,7 +56,7 @@ extension Shard {
         }
     }
 
-    /// `ends` is nil where there were too many to be listed.
+    /// `ends` is nil if there were too many revocations to list.
     private func isEnded(_ credential: Credential, _ ends: [EarlyEnd]?) -> Bool {
         guard let ends else { return credential.asker.isSignedIn }
         return ends.contains { credential.isEnded(by: $0, store.owners) }

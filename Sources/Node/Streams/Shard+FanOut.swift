@@ -4,8 +4,9 @@ import Wire
 
 /// Delivers events to this shard's subscribers, in order, in a bounded share of each turn.
 ///
-/// An event is delivered to all of its subscribers before the next one begins, however many turns that
-/// takes. So every stream gets a shard's changes in order, and one number in its id says which it has.
+/// An event is delivered to all of its subscribers before the next one begins, however many turns
+/// that takes. So every stream gets a shard's changes in order, and one number in the event id says
+/// how far it has come.
 extension Shard {
     /// How many streams get an event in one turn: a millisecond of sending in the kernel. Each send
     /// is a completion in the next batch, which must have room for everybody's requests as well. If
@@ -200,15 +201,16 @@ extension Shard {
             unsafe push(frame, to: number)
         } else {
             unsafe markStale(frame, to: listener, number)
-            // A stream that holds nothing has no send whose end would request its stale keys.
+            // Stale keys are requested when a send completes. An empty stream has no send in
+            // flight, so schedule a flush.
             if unsafe stream.pointee.heldBytes == 0 {
                 unsafe makeDirty(transport.line(stream.pointee.connection))
             }
         }
     }
 
-    /// Whether a stream has not received the event through another of its topics. Records that it
-    /// has now.
+    /// False if the stream has already received the event through another topic. Otherwise marks
+    /// the event as received.
     private mutating func isNew(
         _ stream: UnsafeMutablePointer<Stream>, _ frame: UnsafeMutablePointer<Frame>
     ) -> Bool {
@@ -239,7 +241,7 @@ extension Shard {
         let subscription = unsafe streams.audience.topics.subscription(listener)
         let stream = unsafe streams.audience.streams.place(subscription.pointee.stream)
         guard let catchUp = unsafe CatchUp.of(subscription) else {
-            // The answer that it waits for will show this change or a newer one.
+            // The pending catch-up answer will include this change or a newer one.
             if state.missing == .stale, state.isWaiting { unsafe skip(frame, stream) }
             return false
         }
@@ -309,7 +311,7 @@ extension Shard {
             && FramePool.key(one).elementsEqual(FramePool.key(other))
     }
 
-    /// Events of a shard are lost to this one: its subscribers begin again with the present state.
+    /// Events from `shard` were lost, so the affected streams restart from the current state.
     private mutating func restartStreams(of shard: Int) {
         for index in transport.lineNumbers {
             guard case .events(let number) = transport.line(index).stream else {

@@ -2,7 +2,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// From a change of this shard's keyspace to every shard that has subscribers.
+/// Publishes changes of this shard's keyspace to every shard that has subscribers.
 ///
 /// A change is rendered as text when it happens, and published in order once it is safe. Answers to
 /// subscribers have their place in the same order: one that shows the state after change 17 is sent
@@ -155,7 +155,7 @@ extension Shard {
         streams.publisher.forget(at: turn.nowMs)
     }
 
-    /// Whether an answer waits for nothing but the next turn.
+    /// Whether a queued answer is ready for delivery in the next turn.
     mutating func hasUndelivered() -> Bool {
         guard let first = streams.publisher.answers.first else { return false }
         return first.position <= deliverable
@@ -237,7 +237,7 @@ extension Shard {
     private mutating func catchUp(_ target: Int) {
         var cursor = streams.publisher.outlets[target].cursor
         guard streams.publisher.recent.holds(cursor) else {
-            // Its subscribers begin again with the present state.
+            // The subscribers on that shard restart from the current state.
             let message = Message.Lost()
             unsafe withUnsafeBytes(of: message) { unsafe postCopy($0, to: target) }
             return isCaughtUp(target)
@@ -360,7 +360,7 @@ extension Shard {
         }
     }
 
-    /// False, here and below: there is no memory for it now.
+    /// This function and those below return false if there is no memory for the entry now.
     private mutating func addRecord(
         _ topic: Topic, _ ask: Message.Ask, _ page: inout EventPage
     ) -> Bool {

@@ -21,7 +21,7 @@ extension Shard {
         }
         var catchUp: CatchUp
         if let note = unsafe CatchUp.of(subscription) {
-            // It was being listed or replayed, which has to begin again as well.
+            // The subscription was in a listing or a replay, which has to restart as well.
             guard note.missing == .stale else { return restart(number) }
             catchUp = note
         } else {

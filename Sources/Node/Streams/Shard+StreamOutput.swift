@@ -9,7 +9,7 @@ import Wire
 /// Small parts that wait are combined before they are sent: copying 16 KiB costs less than a second
 /// system call.
 extension Shard {
-    /// Parts up to the first size are combined, until they reach the second one.
+    /// Parts up to `gatheredPieceMax` are combined until they reach `gatheredBytesMax`.
     private static let gatheredPieceMax = 4 * 1024
     private static let gatheredBytesMax = 16 * 1024
     /// The most bytes of a long frame in one send, so that a slow client's progress is visible.

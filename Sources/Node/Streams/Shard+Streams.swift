@@ -5,7 +5,7 @@ import Wire
 
 /// The life of a stream: opened on a connection, kept alive, ended.
 extension Shard {
-    /// How long a client is told to wait before it reconnects, and how much this varies.
+    /// The reconnect delay that the node sends to clients, and its jitter.
     private static let retryMs: UInt64 = 2_000
     private static let retrySpreadMs: UInt64 = 500
     /// The same if there is no room.
@@ -216,7 +216,8 @@ extension Shard {
 
     /// A client that does not read must not make the kernel keep megabytes for it.
     private mutating func limitSendBuffer(_ line: Line) {
-        // The socket of an HTTP/2 stream belongs to others, too. Its own bytes wait in the node.
+        // An HTTP/2 stream shares its socket with other streams. Its output is buffered in the
+        // node.
         guard transport.hasSocket(line) else { return }
         var bytes = Audience.sendBufferBytes
         unsafe setsockopt(
@@ -348,7 +349,8 @@ extension Shard {
         setDeadline(line, .beat, after: dueMs > turn.nowMs ? dueMs - turn.nowMs : 0)
     }
 
-    /// The stream's deadline has come: sends a heartbeat, or ends the stream with its token.
+    /// Handles the stream's deadline: sends a heartbeat, or ends the stream if its token has
+    /// expired.
     mutating func beat(_ line: Line) {
         guard case .events(let number) = line.stream else {
             return close(line)

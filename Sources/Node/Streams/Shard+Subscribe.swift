@@ -227,8 +227,8 @@ extension Shard {
                             sentence: tokenRefusal(request, query.accessToken))
                 }
                 listener.needsToken = true
-                // A client that may see only its own records learns from the key's shard whether
-                // this is one.
+                // If the client may read only its own records, the key's shard must check the
+                // owner.
                 if topic.isKey, !access.reach.contains(.others) {
                     listener.mustAsk = true
                 }

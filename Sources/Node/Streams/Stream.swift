@@ -23,7 +23,7 @@ import Machine
         static let lagging = Flags(rawValue: 1 << 2)
         /// The reply's head waits until it is known whether the client may read the key.
         static let headWaits = Flags(rawValue: 1 << 3)
-        /// One of its tables is not public, so it ends with its token.
+        /// One of the stream's tables is not public, so the stream ends when its token expires.
         static let needsToken = Flags(rawValue: 1 << 4)
         /// Its client asked for no initial records.
         static let skipsInitial = Flags(rawValue: 1 << 5)
@@ -32,7 +32,7 @@ import Machine
         static let isUnended = Flags(rawValue: 1 << 9)
         /// A part of the first piece has been sent, so the rest must follow directly.
         static let midPiece = Flags(rawValue: 1 << 8)
-        /// Its client was asked for another token.
+        /// The client was asked to renew its token.
         static let isExpiring = Flags(rawValue: 1 << 10)
         /// It has received everything that existed when it subscribed. Events from now on carry an
         /// id.

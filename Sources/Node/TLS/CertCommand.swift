@@ -3,7 +3,8 @@ import Machine
 public import Options
 import TLS
 
-/// `needletail cert`: an authority of one's own and a certificate for this machine, as files.
+/// `needletail cert`: writes the files of a private certificate authority and a certificate for
+/// this machine.
 public enum CertCommand {
     /// Prints what was made and how to use it. The result is the process's exit status.
     public static func make(_ request: CertRequest, p12Password: String) -> Int32 {
@@ -86,7 +87,7 @@ public enum CertCommand {
         return text == "localhost" ? "" : text
     }
 
-    /// Writes beside the file and renames, so that nobody reads half of it.
+    /// Writes a temporary file and renames it, so that no reader sees a partial file.
     private static func put(_ bytes: [UInt8], _ path: String, mode: mode_t) throws(SystemError) {
         let beside = path + ".new"
         _ = unsafe unlink(beside)

@@ -3,12 +3,11 @@ import Machine
 import Options
 import TLS
 
-/// The node's certificate and what else its secure connections share, kept up to date.
+/// The node's certificate and the other state that TLS connections share, kept up to date.
 ///
-/// Certificates are renewed every few weeks by programs such as certbot, and nobody should have to
-/// remember the node then. So the main thread looks at the files every few seconds, and at SIGHUP.
-/// New connections get the new certificate; open ones keep the old. An unusable file is logged and
-/// ignored.
+/// Programs such as certbot renew certificates every few weeks, and the node should need no manual
+/// step then. So the main thread checks the files every few seconds, and on SIGHUP. New connections
+/// get the new certificate; open ones keep the old. An unusable file is logged and ignored.
 final class Certificates: Sendable {
     /// How often the files are looked at.
     static let checkMs: UInt64 = 10_000
@@ -25,7 +24,7 @@ final class Certificates: Sendable {
         var warnedS: Int64 = 0
     }
 
-    /// Plain connections are told to use TLS.
+    /// Requests on plain connections are redirected to TLS or refused.
     let isRequired: Bool
     private let source: Source
     private let log: Log
@@ -95,8 +94,8 @@ final class Certificates: Sendable {
             let days = Int((loaded.identity.endsS - nowS) / 86_400)
             log.info("certificate loaded", ("certificate", source.name), ("days_left", days))
         } catch {
-            // Between the writes of two files the key may belong to another certificate. The next look finds
-            // that the second one has changed as well.
+            // While the two files are being replaced, the key may not match the certificate. The
+            // next check sees that the second file has changed as well.
             state.withLock { $0.files = files }
             log.error(
                 "certificate not loaded", ("error", "\(error)"),
@@ -140,7 +139,7 @@ private struct LoadedCertificate {
     }
 }
 
-/// What changes when a file is written or replaced, or gets other permissions.
+/// The metadata that shows whether a file was written or replaced, or its permissions changed.
 private struct FileState: Equatable {
     var device: UInt = 0
     var node: UInt = 0

@@ -33,8 +33,8 @@ enum EntityTag {
     }
 
     /// Writes the field as the last one of a head, with the end of the head. It takes `fieldBytes`
-    /// and the digits of the version. A few more bytes are written for a moment. Returns the
-    /// position after the field.
+    /// and the digits of the version, and overwrites a few bytes beyond them. Returns the position
+    /// after the field.
     @unsafe @inline(__always)
     static func writeField(
         version: UInt64, stamp: Stamp, to start: UnsafeMutableRawPointer
@@ -102,7 +102,8 @@ enum EntityTag {
 }
 
 extension EntityTag {
-    /// Which form of a record a client has, by the first tag in its field that names the record.
+    /// The content coding of the client's cached copy, taken from the first tag in the field that
+    /// matches the record.
     static func heldCoding(_ field: RawSpan, version: UInt64, stamp: Stamp) -> ContentCoding {
         unsafe field.withUnsafeBytes { field in
             var tags = unsafe Tags(field)

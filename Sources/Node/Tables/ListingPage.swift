@@ -62,7 +62,7 @@ import Wire
         unsafe self.state = unsafe state
     }
 
-    /// How long the entries are that are left.
+    /// The total length of the remaining entries.
     var textCount: Int { count - at + longCount }
 
     var isFull: Bool { count + longCount >= Self.bytesMax }
@@ -131,7 +131,7 @@ import Wire
     let table: TableNumber
     let withRecords: Bool
     let isConfigured: Bool
-    /// The listing ends early if its login does.
+    /// The listing is aborted if this login is revoked.
     let credential: Credential
     let shape: ReplyShape
     let serial: UInt32
@@ -150,7 +150,7 @@ import Wire
     /// How much of that text is counted in `ClientMemory`.
     var heldBytes = 0
     var lastKey: [UInt8] = []
-    /// Everybody may read all of it, so it may be compressed.
+    /// The whole listing is public, so it may be compressed.
     var isCompressible = false
     /// Set if a streamed reply is compressed. `gathered` is the text of the next part.
     var coded: CodedReply? = nil

@@ -4,14 +4,14 @@ import Wire
 /// A hash, a set or a sorted set as JSON: an object, an array of strings, an array of
 /// `{"member":"alice","score":1500}` with the lowest score first.
 ///
-/// As in a list, all strings are shown in base64 when one of them is no text. The names of a hash's
-/// fields are shown as keys are, by `LooseText`.
+/// As in a list, all strings are shown in base64 if one of them is not text. `LooseText` writes the
+/// field names of a hash, as it does keys.
 enum MembersText {
     private static let memberName: StaticString = "{\"member\":"
     private static let scoreName: StaticString = ",\"score\":"
     private static let bracesCount = 2
 
-    /// What the value takes, and whether its strings are in base64.
+    /// The size of the value as JSON, and whether its strings are in base64.
     static func byteCount(_ value: UnsafeRawBufferPointer) -> (count: Int, isEncoded: Bool) {
         let members = unsafe Members(value)
         let isText = isText(members)
@@ -61,8 +61,8 @@ enum MembersText {
 
     // MARK: Changes
 
-    /// `{"name":V}` for each member that came or changed, with a field's value, a score, or `true`; `null`
-    /// for one that is gone.
+    /// Writes `{"name":V}` for each added or changed member. V is a field's value, a score, or
+    /// `true`. For a removed member it is `null`.
     static func writeChanges(
         _ edits: UnsafeRawBufferPointer, _ kind: ValueKind, into writer: inout ByteWriter
     ) {

@@ -47,7 +47,8 @@ enum RecordText {
     ) {
         var isEncoded = false
         if leavesValueOut {
-            // The other members come as they are; the first comma becomes the brace.
+            // The other members are unchanged, except that the opening brace replaces the first
+            // comma.
             writer.write(byte: UInt8(ascii: "{"))
             writer.write(versionNameAlone)
         } else {
@@ -89,8 +90,8 @@ enum RecordText {
         return frameCount &+ record.valueCount &+ ownerCount &+ versionDigits &+ 15
     }
 
-    /// Writes such a record as `write` does, but without checking for room at each step. The caller
-    /// provides `plainByteCount` bytes and a few more, which are written for a moment.
+    /// Writes a plain record as `write` does, but without checking for room at each step. The
+    /// caller provides `plainByteCount` bytes and a few spare ones, which are overwritten.
     @unsafe @inline(__always)
     static func writePlain(
         _ record: Record, owner: UnsafeRawBufferPointer, to start: UnsafeMutableRawPointer
@@ -132,7 +133,8 @@ enum RecordText {
     static func write(valueOf record: Record, into writer: inout ByteWriter) {
         if record.kind.isString { return unsafe writer.write(record.value) }
         let before = writer.count
-        // A list with bytes in it is longer by a member that has no place here.
+        // The size of a binary list includes the `encoding` member, which is not written here.
+        // Spaces fill the gap.
         _ = writeValue(record, into: &writer)
         while writer.count < before + valueCount(record) { writer.write(byte: 0x20) }
     }

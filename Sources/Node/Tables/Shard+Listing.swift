@@ -222,7 +222,7 @@ extension Shard {
             UnsafeRawBufferPointer(start: opening.utf8Start, count: opening.utf8CodeUnitCount))
     }
 
-    /// Decides whether a streamed list is compressed, and writes what its head says of that.
+    /// Decides whether a streamed list is compressed, and writes the matching header fields.
     private mutating func beginCompression(
         _ listing: UnsafeMutablePointer<Listing>, into writer: inout ByteWriter
     ) {

@@ -10,7 +10,7 @@ import Wire
     /// How many keys are in flight at a time: enough to keep the other shards busy, and a limit on
     /// the slots for pending replies that one request takes.
     static let windowMax = 256
-    /// The longest reply. A client that wants more is told to request fewer keys.
+    /// The longest reply. Beyond it, an error asks the client to request fewer keys.
     static let answerBytesMax = 64 << 20
 
     let kind: Kind
@@ -32,7 +32,7 @@ import Wire
     var pending: (key: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer)? = nil
     var inFlight = 0
     var stored = 0
-    /// The latest write of this shard's own that the reply reveals.
+    /// The latest write on this shard that the reply reveals.
     var position: CommitPosition = 0
     var refusal: (status: HTTPStatus, body: [UInt8])? = nil
     /// The text for each key in flight, in order.
@@ -210,7 +210,8 @@ extension Shard {
         guard target != number else {
             unsafe keysRequest.pointee.window.append(LongText(text(keysRequest, work.key)))
             if hasLocks, mustWait(work.hash) {
-                // As from another shard, once the transaction that has the key is over.
+                // The answer arrives like one from another shard, once the transaction has unlocked
+                // the key.
                 unsafe keysRequest.pointee.inFlight += 1
                 let ticket = unsafe mail.pending.ticket(
                     for: .manyKeys(keysRequest, slot: UInt32(slot)))

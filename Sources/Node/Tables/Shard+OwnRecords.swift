@@ -3,14 +3,14 @@ import Keyspace
 import Machine
 import Wire
 
-/// `/v1/kv`: keys and bytes in a space of the user's own.
+/// `/v1/kv`: keys and raw values in the user's private space.
 ///
-/// A space is the table `default` that belongs to one user. It is an ordinary table with the rule
-/// `owner`, so a request takes the way of all others, and `Keyspace/Access` decides. No other path
-/// names it: a request can only get into the space of its sender.
+/// A space is a table `default` that belongs to one user. It is an ordinary table with the rule
+/// `owner`, so requests take the usual code path, and `Keyspace/Access` decides. No other route
+/// names it, so a request can reach only its sender's space.
 extension Shard {
-    /// The space of a user. Identifiers are random, so half of one tells users apart; and if two ever met in a
-    /// space, each would still see their own records only.
+    /// The space of a user. Identifiers are random, so their lower half is enough to distinguish
+    /// users. Even after a collision, each user would see only their own records.
     static func space(of user: Identifier) -> Space {
         Space(rawValue: user.low == 0 ? ~0 : user.low)
     }
@@ -25,7 +25,8 @@ extension Shard {
             of: name, in: space, adding: true, updating: &store.tables)
     }
 
-    /// Whose request this is. nil: nobody's, and the reply has been sent.
+    /// The user who sent the request. nil: the request is not authenticated, and the error reply
+    /// has been sent.
     mutating func tenant(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ work: inout TableWork
     ) -> Identifier? {
@@ -69,7 +70,7 @@ extension Shard {
         }
     }
 
-    /// Checks what needs no record: the query, the size, the consistency. nil: all is well.
+    /// Checks the query, the size and the consistency, which needs no record. nil: all are valid.
     private mutating func prepareValue(
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, sentence: ErrorText)? {
@@ -130,8 +131,8 @@ extension Shard {
         }
     }
 
-    /// The head of a reply whose body is somebody's bytes. They come from our origin, so no browser may run
-    /// them as a page of it, or take them for something that they are not.
+    /// Writes the head of a reply whose body is user data. The data comes from our origin, so
+    /// browsers must neither run it as one of our pages nor sniff its type.
     mutating func beginValue(
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, type: UInt16, count: Int
     ) -> ByteWriter {
@@ -145,7 +146,7 @@ extension Shard {
         return writer
     }
 
-    /// `GET /v1/kv`: the names of one's keys.
+    /// `GET /v1/kv`: lists the user's keys.
     mutating func routeOwnKeys(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {

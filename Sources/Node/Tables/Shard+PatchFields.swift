@@ -3,7 +3,7 @@ import Wire
 
 /// A merge patch on a hash, which HTTP shows as an object of strings.
 extension Shard {
-    /// What a member of a patch takes beyond the text it was sent as.
+    /// The bytes that an encoded edit needs in addition to the member's text in the patch.
     private static var overheadBytes: Int { MemberEdits.bytesMax(name: 0) }
 
     /// Gives fields other values, and removes those that the patch says are `null`. A number or an object

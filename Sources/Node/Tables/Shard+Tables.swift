@@ -192,8 +192,8 @@ extension Shard {
         let stored = store.keyspace.get(key, at: turn.wallMs)
         if let refusal = readRefusal(work, stored) { return refusal }
         guard let record = stored else { return .keyNotFound }
-        // What only some may read is never compressed: its length would tell how much of it is like
-        // what somebody else has put beside it.
+        // Non-public data is never compressed. The compressed length would reveal how much of it
+        // matches data that an attacker has placed beside it.
         let isCompressible =
             record.valueCount >= Message.inlineBytesMax && shows(record, to: .nobody)
         if let field = unsafe work.ifNoneMatch {

@@ -3,9 +3,9 @@ import Keyspace
 import Machine
 import Wire
 
-/// A part of a reply that is compressed while the client reads it, one piece a time. So a turn never
-/// compresses more than `ShardSettings.compressedBytesPerTurn`, and a client that does not read costs
-/// nothing but its source, which it shares with others.
+/// A part of a reply that is compressed piece by piece while the client reads it. So a turn never
+/// compresses more than `ShardSettings.compressedBytesPerTurn`. A client that does not read holds
+/// only the uncompressed source, which is shared with other clients.
 ///
 /// Each piece is a chunk of the body (RFC 9112 7.1).
 @safe struct CodedPart: BitwiseCopyable {
@@ -96,7 +96,7 @@ extension Shard {
             else { return false }
             from = one.at
         }
-        // The closing bracket is in it, so the last part is not empty.
+        // The last part contains the closing bracket, so it is never empty.
         return append(line, LongPart(copy, from..<copy.count, of: reply, endsReply: endsReply))
     }
 }

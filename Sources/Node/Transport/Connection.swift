@@ -32,7 +32,7 @@ internal import Wire
         case http
         case resp(UnsafeMutablePointer<RESPSession>)
         case webSocket(UnsafeMutablePointer<WebSocketSession>)
-        /// The line carries others.
+        /// A carrier: each of its streams is a line.
         case http2(HTTP2Session)
     }
 
@@ -63,8 +63,8 @@ internal import Wire
         static let unframed = Flags(rawValue: 1 << 8)
         /// Accepted by the listener that speaks only RESP.
         static let respListener = Flags(rawValue: 1 << 10)
-        /// Earlier requests wait for answers from other threads, so later replies are kept until
-        /// then.
+        /// Earlier requests wait for answers from other threads, so later replies are buffered
+        /// until those arrive.
         static let defersReplies = Flags(rawValue: 1 << 9)
         /// It is in the shard's list of connections whose short replies wait for the next ones, so
         /// that one send is enough.
@@ -73,12 +73,14 @@ internal import Wire
         static let waiting = Flags(rawValue: 1 << 12)
         /// It is in the shard's list of HTTP/2 connections that have frames to send.
         static let awaitsFrames = Flags(rawValue: 1 << 13)
-        /// Plain, where `--tls-only` asks for TLS: requests are answered with where to go.
+        /// A plain connection under `--tls-only`. Replies direct the client to TLS.
         static let needsTLS = Flags(rawValue: 1 << 14)
-        /// A worker checks the signature of its request's token; or has done so, and the request is next.
+        /// `awaitsSignature`: a worker is checking the signature of the request's token.
+        /// `signatureChecked`: the check is done, and the request is served next.
         static let awaitsSignature = Flags(rawValue: 1 << 18)
         static let signatureChecked = Flags(rawValue: 1 << 19)
-        /// The client's process runs as the node's own user, or as another; neither: nobody asked.
+        /// Whether the client's process runs as the node's OS user or as another. Neither is set
+        /// until this has been checked.
         static let ownUser = Flags(rawValue: 1 << 16)
         static let otherUser = Flags(rawValue: 1 << 17)
         /// A request about many keys is in progress. Later requests wait, because they may concern
@@ -86,7 +88,8 @@ internal import Wire
         static let servesManyKeys = Flags(rawValue: 1 << 15)
         /// Its next write waits until this node is the home of its cluster.
         static let awaitsHome = Flags(rawValue: 1 << 24)
-        /// Its request waits for the write that its `X-Needletail-Token` names; or that is here now.
+        /// `awaitsWrite`: the request waits for the write that its `X-Needletail-Token` names.
+        /// `hasWrite`: that write has arrived.
         static let awaitsWrite = Flags(rawValue: 1 << 25)
         static let hasWrite = Flags(rawValue: 1 << 26)
     }
@@ -102,7 +105,7 @@ internal import Wire
     /// When the timer wheel will check the connection; never later than the deadline.
     var timerMs: UInt64 = 0
 
-    /// What carries the connection instead of a plain socket.
+    /// The TLS session or HTTP/2 stream under the connection; nil for a plain socket.
     var layer: UnsafeMutablePointer<Layer>? = nil
 
     /// Bytes that were received and not yet parsed.
@@ -141,7 +144,7 @@ internal import Wire
     /// Bytes that were discarded while lingering, or on an event stream.
     var lingered: UInt32 = 0
 
-    /// It has used up a share, and will probably do so again.
+    /// The connection has used up its share of a turn, and will probably do so again.
     @inline(__always) var isGreedy: Bool { turnRequests <= 0 || turnBytes <= 0 }
 }
 

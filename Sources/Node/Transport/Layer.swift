@@ -2,7 +2,7 @@ import HTTP2
 import Machine
 import TLS
 
-/// What carries a line that has no plain socket of its own: TLS on its socket, or another line.
+/// The layer between a line and its socket: a TLS session or an HTTP/2 stream.
 ///
 /// The rest of the node sends, pauses and closes every line in the same way, and gets the same answers. Plain
 /// lines have no layer, and pay one test for it.
@@ -17,12 +17,12 @@ import TLS
 
     // For TLS only. Not every send on the socket comes from the line: the handshake sends too.
 
-    /// The driver sends encrypted bytes.
+    /// A send of encrypted bytes is in flight.
     var isSending = false
     /// `coversSend`: the bytes in flight complete the line's send. `sendWaits`: the next ones will.
     var coversSend = false
     var sendWaits = false
-    /// The sending direction ends when everything has left.
+    /// The sending direction is shut down once all output is sent.
     var finishes = false
     /// The connection closes when everything has been sent.
     var closes = false
@@ -34,7 +34,7 @@ import TLS
 
 /// The driver's operations, for lines with or without a layer.
 extension Transport {
-    /// Sends bytes, which stay where they are until they have left. True: they have left already.
+    /// Sends bytes, which must stay valid until the send completes. True: it completed at once.
     @inline(__always)
     mutating func send(_ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
         guard let layer = unsafe line.layer else {
@@ -68,7 +68,7 @@ extension Transport {
         guard let layer = unsafe line.layer else { return driver.finishSending(line.number) }
         switch unsafe layer.pointee.kind {
         case .secure(let session):
-            // The goodbye must have left before the socket's direction ends.
+            // TLS `close_notify` must be sent before the socket's sending direction is shut down.
             session.finish()
             unsafe layer.pointee.finishes = true
             _ = unsafe flushEncrypted(line, layer)
@@ -105,7 +105,7 @@ extension Transport {
         driver.close(line.number)
     }
 
-    /// The connection of a line is closed.
+    /// Frees the layer of a closed line.
     mutating func dropLayer(_ line: Line) {
         guard let layer = unsafe line.layer else { return }
         if case .secure(let session) = unsafe layer.pointee.kind { session.free() }
@@ -114,8 +114,8 @@ extension Transport {
         unsafe line.layer = nil
     }
 
-    /// The socket of a connection, for what only the kernel knows: its addresses, its buffers. That of a
-    /// stream is its carrier's.
+    /// The socket of a line, for asking the kernel about addresses and buffers. For an HTTP/2
+    /// stream this is its carrier's socket.
     func fd(of line: Line) -> Int32 {
         if let layer = unsafe line.layer, case .stream(_, let carrier) = unsafe layer.pointee.kind {
             return driver.fd(of: carrier)
@@ -131,7 +131,8 @@ extension Transport {
 
     // MARK: TLS
 
-    /// Sends what has gathered, unless a send is in flight. True: the line's own send has left with it.
+    /// Sends the buffered encrypted bytes, unless a send is in flight. True: this completed the
+    /// line's own send.
     mutating func flushEncrypted(_ line: Line, _ layer: UnsafeMutablePointer<Layer>) -> Bool {
         guard case .secure(let session) = unsafe layer.pointee.kind else { return false }
         var hasLeft = false
@@ -155,7 +156,7 @@ extension Transport {
         return hasLeft
     }
 
-    /// The driver has sent encrypted bytes. True: the line's own send has left.
+    /// Called when the driver has sent encrypted bytes. True: this completed the line's own send.
     mutating func releaseEncrypted(_ line: Line, _ layer: UnsafeMutablePointer<Layer>) -> Bool {
         guard case .secure(let session) = unsafe layer.pointee.kind else { return false }
         session.outputSent()
@@ -167,7 +168,8 @@ extension Transport {
 
     // MARK: HTTP/2
 
-    /// A connection has frames to send, or news of its streams: it is looked at before the turn ends.
+    /// Queues an HTTP/2 connection that has frames to send or stream events. It is handled before
+    /// the turn ends.
     mutating func awaitFrames(of carrier: UInt32) {
         let line = line(carrier)
         guard !line.flags.contains(.awaitsFrames) else { return }

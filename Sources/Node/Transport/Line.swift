@@ -27,8 +27,7 @@ internal import Wire
         return unsafe session
     }
 
-    /// Its only request was for live updates over HTTP. What its client sends after that is
-    /// ignored.
+    /// Whether the connection is an HTTP event stream. Further input from its client is ignored.
     var isEventStream: Bool {
         @inline(__always) get {
             guard case .events = stream else { return false }
@@ -48,7 +47,7 @@ internal import Wire
         }
     }
 
-    /// It has used up a share, and will probably do so again.
+    /// The connection has used up its share of a turn, and will probably do so again.
     var isGreedy: Bool { @inline(__always) get { unsafe slot.pointee.isGreedy } }
 
     /// Resets the slot for a new connection with these flags.

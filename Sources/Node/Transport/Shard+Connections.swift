@@ -138,8 +138,8 @@ extension Shard {
         if !line.isRequestReply {
             rest(line)
         } else if hasOutput {
-            // `flush` sets the deadline when a send begins. Pending replies of other shards have
-            // the same time.
+            // `flush` sets the deadline when a send begins. Replies pending on other shards get the
+            // same timeout.
             if line.firstBlock == Connection.noBlock {
                 setDeadline(line, .send, after: ShardSettings.sendStallMs)
             }
@@ -206,7 +206,7 @@ extension Shard {
         }
         guard result == 0 else { return close(line) }
         line.flags.insert(.peerEnded)
-        // Nobody is there to take the element that it waits for.
+        // The client is blocked on an element, but is no longer there to receive it.
         if line.flags.contains(.waiting) { return close(line) }
         settle(line)
     }

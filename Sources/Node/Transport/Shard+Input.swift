@@ -17,7 +17,7 @@ extension Shard {
         transport.driver.recycle(buffer)
     }
 
-    /// Bytes for the protocol, from whatever carries the line.
+    /// Passes bytes from the socket, TLS or HTTP/2 to the protocol.
     @inline(__always)
     mutating func received(_ line: Line, _ bytes: UnsafeMutablePointer<UInt8>, count: Int) {
         switch line.state {
@@ -80,8 +80,8 @@ extension Shard {
             && line.deferredBytes < ShardSettings.deferredBytesMax
     }
 
-    /// An HTTP/2 connection is not read from while its frames wait: each frame that it sends may ask for
-    /// another one, and these would gather in its session.
+    /// Reading from an HTTP/2 connection pauses while its output is backed up. Each frame from the
+    /// client may require a reply frame, and those would pile up in the session.
     @inline(__always)
     private func hasOutputRoom(_ line: Line) -> Bool {
         if line.blockCount < ShardSettings.frameBlocksMax { return true }

@@ -144,7 +144,8 @@ extension Shard {
         )
     }
 
-    /// Whether there is more text to make. All that was made has been sent.
+    /// Whether a long part has more text to generate. Called when all text generated so far is
+    /// sent.
     mutating func continues(_ number: UInt32) -> Bool {
         let long = unsafe transport.longLinks.place(number - UInt32(transport.pool.capacity))
         return unsafe !(long.pointee.coded?.isAtEnd ?? long.pointee.elements.isAtEnd)

@@ -201,8 +201,8 @@ extension Shard {
         }
         dropSent(line)
         if line.firstBlock != Connection.noBlock {
-            // Not at once: what follows may be the reply to a write of this very turn, which must
-            // wait for the commit point.
+            // Do not send at once: the next output may be the reply to a write of this turn, which
+            // must wait for the commit point.
             makeDirty(line)
             // A part of the chain is sent, so the next requests may be answered.
             if line.input.count > 0 || line.phase == .streaming

@@ -32,7 +32,7 @@ extension Shard {
     mutating func resumeRoomWaiters() {
         guard turn.nowMs >= transport.room.retryMs else { return }
         transport.room.retryMs = turn.nowMs + ShardSettings.roomRetryMs
-        // The first of them may make long text even if this turn has made enough for others.
+        // The first waiting request may generate long text even if this turn's budget is used up.
         transport.room.bytesMade = 0
         refuseLateReads()
         let waiters = transport.room.waiters
@@ -70,7 +70,7 @@ extension Shard {
     /// reading.
     mutating func callForRoom() {
         unsafe state.pointee.clientMemory.wantedMs.store(turn.nowMs, ordering: .relaxed)
-        // Refusals may follow each other faster than this. They must not delay the next call.
+        // Refusals may come faster than `roomRetryMs`. They must not postpone the next wake-up.
         let called = unsafe state.pointee.clientMemory.calledMs.load(ordering: .relaxed)
         guard turn.nowMs >= called + ShardSettings.roomRetryMs else { return }
         unsafe state.pointee.clientMemory.calledMs.store(turn.nowMs, ordering: .relaxed)
@@ -143,7 +143,7 @@ extension Shard {
             guard line.state == .open,
                 line.deadlineMeaning == .send,
                 line.deadlineMs < earliest,
-                // It is not the client that keeps this one waiting.
+                // Skip a connection that waits for the node, not for its client.
                 !awaitsAnswer(line),
                 wantsBlocks || hasLongOutput(line)
             else { continue }

@@ -2,10 +2,11 @@ import Glibc
 import Machine
 import TLS
 
-/// Encrypted bytes on their way in.
+/// Receives and decrypts TLS input.
 ///
-/// They are decrypted into a buffer of the shard, and go on from there as those of a plain connection do. A
-/// handshake needs a signature, which takes as long as thousands of requests: each turn has a share for them.
+/// Input is decrypted into a buffer of the shard, and then handled like that of a plain connection.
+/// A handshake needs a signature, which takes as long as thousands of requests. So each turn has a
+/// time budget for handshakes.
 extension Shard {
     /// Time for handshakes in one turn. The first one is always carried out.
     private static let handshakeNsMax: UInt64 = 1_000_000
@@ -28,7 +29,8 @@ extension Shard {
         _ line: Line, _ layer: UnsafeMutablePointer<Layer>, _ bytes: UnsafeRawBufferPointer
     ) {
         guard line.state == .open, case .secure(let session) = unsafe layer.pointee.kind else {
-            // Nobody reads it any more. It counts as what a lingering connection discards.
+            // This input is no longer needed. It counts toward the bytes that a lingering
+            // connection may discard.
             let start = unsafe UnsafeMutableRawPointer(
                 mutating: bytes.baseAddress.unsafelyUnwrapped)
             return unsafe received(
@@ -50,11 +52,11 @@ extension Shard {
         let startNs = Clock.monotonicNs()
         unsafe decrypt(line, layer, session, bytes)
         transport.handshakeNs += Clock.monotonicNs() - startNs
-        // What the line waits for now is a request, which may take longer.
+        // After the handshake the line waits for a request, which may take longer.
         if line.state == .open, session.phase == .open { settle(line) }
     }
 
-    /// Continues with handshakes that found their share of the last turn used up.
+    /// Resumes the handshakes that did not fit the last turn's time budget.
     mutating func resumeHandshakes() {
         var left = transport.handshakes.count
         while left > 0, let number = transport.handshakes.popFirst() {
@@ -81,7 +83,8 @@ extension Shard {
             let start = unsafe room.baseAddress.unsafelyUnwrapped
             unsafe received(line, start.assumingMemoryBound(to: UInt8.self), count: count)
         }
-        // The line may have ended within its own input; its bytes are the driver's again.
+        // The line may have closed before all input was consumed. Detach the buffer, which returns
+        // to the driver.
         unsafe session.receive(UnsafeRawBufferPointer(start: nil, count: 0))
         guard line.state == .open else { return }
         if unsafe transport.flushEncrypted(line, layer) { sent(line, result: 0) }
@@ -90,7 +93,7 @@ extension Shard {
         case .ended: peerEnded(line, result: 0)
         case .failed:
             figures.tally.tlsFailures &+= 1
-            // The alert says what was wrong.
+            // Let the TLS alert reach the client before closing: it explains the error.
             if unsafe layer.pointee.isSending {
                 unsafe layer.pointee.closes = true
             } else {
@@ -109,7 +112,7 @@ extension Shard {
         if hasLeft { sent(line, result: result) }
     }
 
-    /// Whether the client has still to prove that it speaks TLS.
+    /// Whether the TLS handshake is still in progress.
     mutating func isInHandshake(_ line: Line) -> Bool {
         guard let layer = unsafe line.layer, case .secure(let session) = unsafe layer.pointee.kind
         else {

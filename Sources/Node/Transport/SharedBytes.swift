@@ -52,7 +52,7 @@ import Wire
 
     // MARK: In messages and slabs, which hold plain data
 
-    /// A reference that `taken` gives back.
+    /// A retained reference. `taken` consumes it.
     var retained: UnsafeMutableRawPointer { unsafe Unmanaged.passRetained(self).toOpaque() }
 
     /// Takes over a reference.
@@ -60,14 +60,14 @@ import Wire
         unsafe Unmanaged<SharedBytes>.fromOpaque(reference).takeRetainedValue()
     }
 
-    /// The object of a reference. The reference stays.
+    /// The object behind a reference, without consuming the reference.
     static func at(_ reference: UnsafeMutableRawPointer) -> SharedBytes {
         unsafe Unmanaged<SharedBytes>.fromOpaque(reference).takeUnretainedValue()
     }
 }
 
-/// A count in `ClientMemory` that is given back when its last owner goes: for memory that grows in
-/// steps and is freed all at once.
+/// A reservation in `ClientMemory` that is released with the last reference to this object. Use it
+/// for memory that grows in steps and is freed all at once.
 @safe final class HeldBytes {
     private(set) var count = 0
     private let state: UnsafeMutablePointer<NodeState>
@@ -98,7 +98,7 @@ import Wire
 struct LongPart {
     let bytes: SharedBytes
     var range: Range<Int>
-    /// The reply that is compressed, if it is; and whether this is its last part.
+    /// The compression state of the reply, or nil; and whether this is the reply's last part.
     var coded: CodedReply? = nil
     var endsReply = false
 

@@ -5,11 +5,11 @@ import Keyspace
 @safe struct SharedTexts {
     /// What the text contains.
     enum Form: UInt8 {
-        /// Its JSON, as HTTP shows it.
+        /// The record's JSON, as HTTP shows it.
         case record
-        /// Its value alone.
+        /// The record's value alone.
         case value
-        /// Its value as a reply of RESP.
+        /// The record's value as a RESP reply.
         case bulk
         /// An event with the record, as a stream sends it: see `LongEvent`.
         case event
@@ -22,7 +22,7 @@ import Keyspace
         let form: Form
         let table: TableNumber
         let hash: UInt64
-        /// Another one after every change of the record.
+        /// Changes whenever the record changes.
         let stamp: UInt64
     }
 

@@ -25,13 +25,13 @@ import Machine
     var room = ReplyRoom()
     /// Parts of output that refer to a shared text instead of holding bytes of their own.
     var longLinks = Slab<LongLink>(countMax: Shard.longLinksMax)
-    /// Compresses replies in pieces; how many bytes it has taken in `compressionTurn`.
+    /// Compresses replies in pieces. `compressedBytes` counts its input during `compressionTurn`.
     var compressor = PieceCompressor()
     var compressionTurn: UInt32 = 0
     var compressedBytes = 0
     /// Blocks of the pool that hold unread input.
     var inputBlocks = 0
-    /// When memory that stays unused until then is given back; nil while there is none.
+    /// When unused memory is next released; nil while there is none.
     var giveBackDueMs: UInt64?
     var freedFrames = 0
 
@@ -48,7 +48,8 @@ import Machine
     var carriers: IndexQueue
     /// The certificate, if there is one.
     let certificates: Certificates?
-    /// Decrypted input, and frames that are copied to the output: each is used within a call.
+    /// Scratch buffers for decrypted input and for outgoing frames. Their contents are valid within
+    /// one call only.
     let plainRoom: UnsafeMutableRawBufferPointer
     let frameRoom: UnsafeMutableRawBufferPointer
     /// Secure connections whose handshake continues in the next turn, and the time used in this one.

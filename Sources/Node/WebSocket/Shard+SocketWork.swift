@@ -122,8 +122,8 @@ extension Shard {
             withRecords: false, credential, query, for: question)
     }
 
-    /// Another token takes the place of the one that the connection was opened with, before that ends or
-    /// after. What it may not see any more is left out from now on.
+    /// Replaces the connection's token, before or after the old one expires. From now on the client
+    /// gets only events that the new token may read.
     private mutating func renew(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ request: SocketRequest
@@ -136,7 +136,7 @@ extension Shard {
             return unsafe sendError(line, id: request.id, .unauthorized, ErrorText(fault))
         }
         var credential = credential(of: caller)
-        // That it comes from this machine was found out when it was opened.
+        // Keep the local rights, which were checked when the connection opened.
         let before = unsafe session.pointee.credential.asker
         if before.rights.contains(.ownerless), !before.isAdmin {
             credential.asker = credential.asker.adding(.ownerless)

@@ -214,8 +214,8 @@ extension Shard {
         unsafe session.pointee.incompleteBytes += count
     }
 
-    /// Adds a part to the message. Memory grows with the bytes that have arrived, under the budget
-    /// of all bodies. False: there is none left, and the client has been told.
+    /// Adds a part to the message. Memory grows with the bytes that have arrived, under the body
+    /// budget. False: the budget is used up, and the error has been sent.
     private mutating func appendToMessage(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ payload: UnsafeRawBufferPointer
@@ -290,7 +290,7 @@ extension Shard {
         }
         let since = unsafe session.pointee.incompleteSinceMs
         if since > 0, turn.nowMs >= since + settings.bodyTimeoutMs {
-            // As for a body: each further period must bring its share of bytes.
+            // As with an HTTP body, a minimum number of bytes must arrive in each period.
             guard unsafe session.pointee.incompleteBytes >= settings.bodyBytesDue else {
                 unsafe fail(line, session, .policyViolation, "The message took too long to arrive")
                 return settle(line)

@@ -25,7 +25,7 @@ import Wire
             }
         }
 
-        /// Whether it may have a member. All operations have `id` and `op`.
+        /// Whether the operation accepts this member. All operations have `id` and `op`.
         fileprivate func has(_ member: Member) -> Bool {
             switch member {
             case .id, .op: true
@@ -284,8 +284,8 @@ extension SocketRequest {
             return nil
         }
 
-        /// The condition as the header field of the same name would have it. A number is a version,
-        /// which is in quotes there.
+        /// Converts a condition to the syntax of the header field of the same name. A number is a
+        /// version, and gets quotes.
         private mutating func condition(_ member: Member) -> UnsafeRawBufferPointer? {
             guard let raw = unsafe raw(member) else { return nil }
             guard unsafe JSONKind(of: raw) == .number else {

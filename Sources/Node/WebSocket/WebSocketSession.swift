@@ -21,7 +21,7 @@ import Wire
     var reader = WebSocketReader()
     var ending = WebSocketEnding()
 
-    /// Who opened it, or has sent another token since.
+    /// The credential from the opening request, or the latest token that the client has sent.
     var credential: Credential
     /// The address that `--rate` counts for requests without valid credentials.
     let address: IPAddress

@@ -1,9 +1,9 @@
 public import Invariant
 
-/// Where some bytes lie, counted from the start of the buffer they were parsed from.
+/// The offset and length of some bytes in the buffer they were parsed from.
 ///
-/// A parser answers with ranges instead of copies or spans: a range is plain data, so a parsed
-/// head can be kept in a connection slot, and the buffer may move before the range is used.
+/// A parser returns ranges instead of copies or spans. A range is plain data, so a parsed head can
+/// be kept in a connection slot, and the buffer may move before the range is used.
 public struct ByteRange: Equatable, Sendable, BitwiseCopyable {
     public var start: UInt32
     public var count: UInt32

@@ -1,8 +1,8 @@
 /// Loads and searches over bytes that a peer sent.
 ///
-/// The scans are written with sixteen lanes at a time because a head is mostly bytes that mean
-/// nothing to us: only the next one that ends or spoils an element matters. All of them answer
-/// with the first such index, or with `end` when there is none, and never read at or past `end`.
+/// The scans check sixteen lanes at a time, because only delimiters and invalid bytes matter in a
+/// head. Each scan returns the index of the first such byte, or `end` if there is none. No scan
+/// reads at or past `end`.
 
 #if _endian(big)
 #error("words are compared in little-endian order")
@@ -69,7 +69,7 @@ extension SIMD16<UInt8> {
     }
 }
 
-/// Sets of ASCII characters as 128 bits, so that asking costs a shift and not a table's cache line.
+/// A set of ASCII characters in 128 bits. A lookup costs a shift and reads no table.
 struct ASCIISet: Sendable, BitwiseCopyable {
     private let low: UInt64
     private let high: UInt64
@@ -144,8 +144,8 @@ enum ByteScan {
         return index
     }
 
-    /// The first byte that ends or spoils a request target, or begins its query: a control, a
-    /// space, DEL, `#`, `?` or a byte beyond ASCII.
+    /// The first byte that ends a request target, is invalid in it, or begins its query: a control,
+    /// a space, DEL, `#`, `?` or a byte beyond ASCII.
     @inline(__always)
     static func targetStop(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
         var index = start
@@ -165,8 +165,8 @@ enum ByteScan {
         return index
     }
 
-    /// The first byte that can't be part of a path's last segment with nothing to decode in it: what
-    /// `targetStop` finds, and `%` and `/`.
+    /// The end of a path segment that needs no decoding. The scan stops at `%`, at `/` and at every
+    /// byte that `targetStop` stops at.
     @inline(__always)
     static func plainSegmentEnd(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
         var index = start
@@ -234,7 +234,7 @@ enum ByteScan {
         return index
     }
 
-    /// The first of two ASCII bytes.
+    /// The first occurrence of either of two ASCII bytes.
     @inline(__always)
     static func first(
         of one: UInt8, or other: UInt8, in bytes: RawSpan, from start: Int, to end: Int

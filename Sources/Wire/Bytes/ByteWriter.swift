@@ -1,9 +1,9 @@
 public import Invariant
 
-/// Appends bytes to memory that somebody else owns and has reserved.
+/// Appends bytes to memory that the caller owns and has reserved.
 ///
-/// The writer of an answer knows how long it can get, so running out of room is our own bug and
-/// stops the process. Where the length depends on a peer, `hasRoom` is asked first.
+/// The caller knows the maximum length of its reply, so running out of room is our own bug and
+/// stops the process. If the length depends on a peer, the caller checks `hasRoom` first.
 @safe
 public struct ByteWriter: BitwiseCopyable {
     @usableFromInline let base: UnsafeMutablePointer<UInt8>
@@ -79,7 +79,7 @@ public struct ByteWriter: BitwiseCopyable {
         writeLong(value)
     }
 
-    /// Most numbers are counts of bytes and of parts, and short.
+    /// Most numbers are short, because they count bytes or parts.
     @inlinable @inline(__always)
     mutating func writeUpToFour(_ value: UInt32) {
         let digits = DigitText.fourDigits(value)
@@ -122,7 +122,7 @@ public struct ByteWriter: BitwiseCopyable {
         var text = (digits | 0x3030_3030_3030_3030) &>> UInt64(zeros &* 8)
         let count = 8 &- zeros
         if hasRoom(8) {
-            // What stands behind the number is written over by whatever comes next.
+            // The next write overwrites the extra bytes after the number.
             let target = unsafe reserve(count)
             return unsafe UnsafeMutableRawPointer(target).storeBytes(of: text, as: UInt64.self)
         }
@@ -172,7 +172,7 @@ public struct ByteWriter: BitwiseCopyable {
         unsafe UnsafeMutableRawPointer(reserve(8)).storeBytes(of: text, as: UInt64.self)
     }
 
-    /// Counts `size` more bytes as written and answers with where they go; the caller fills them.
+    /// Counts `size` more bytes as written and returns their address. The caller fills them.
     @unsafe @inlinable @inline(__always)
     public mutating func reserve(_ size: Int) -> UnsafeMutablePointer<UInt8> {
         invariant(size >= 0 && size <= capacity &- used, "a reply longer than its reserved room")

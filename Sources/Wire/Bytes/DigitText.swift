@@ -1,9 +1,9 @@
-/// Digits by arithmetic on a whole word, for who knows how many there are.
+/// Converts numbers to a fixed count of digits, by arithmetic on a whole word.
 public enum DigitText {
     /// Eight digits in the order of reading, the first in the lowest byte, each as a number.
     ///
-    /// Halves, then pairs, then digits are divided side by side in one word; the factors are the
-    /// reciprocals of 100 and 10, exact for what four and two digits can hold.
+    /// The number is split into halves, then pairs, then digits, in parallel within one word. The
+    /// factors are the reciprocals of 100 and 10, and are exact for four and two digits.
     @inlinable @inline(__always)
     static func eightDigits(_ value: UInt32) -> UInt64 {
         let upper = UInt64(value / 10_000)
@@ -23,8 +23,8 @@ public enum DigitText {
         return tens | (pairs &- tens &* 10) &<< 8
     }
 
-    /// The eight hexadecimal digits as text, the first in the lowest byte: the nibbles are spread over
-    /// the bytes of a word, then each is made a character.
+    /// The eight hexadecimal digits as text, the first in the lowest byte: the nibbles are spread
+    /// over the bytes of a word, then each is made a character.
     @inlinable @inline(__always)
     public static func eightHexDigits(_ value: UInt32) -> UInt64 {
         var word = UInt64(value)
@@ -41,7 +41,7 @@ public enum DigitText {
     public static func writeTime(_ milliseconds: UInt64, to place: UnsafeMutableRawPointer) {
         let upper = milliseconds / 100_000_000
         let zeros: UInt64 = 0x3030_3030_3030_3030
-        // Five digits, with three in front that are not stored.
+        // Stores five digits and drops the three leading ones.
         let first = (eightDigits(UInt32(truncatingIfNeeded: upper)) | zeros) &>> 24
         unsafe place.storeBytes(of: first, as: UInt64.self)
         let rest = milliseconds &- upper &* 100_000_000

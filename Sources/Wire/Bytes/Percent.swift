@@ -2,18 +2,18 @@ import Invariant
 
 /// Percent-encoding (RFC 3986 2.1), and the query's older habit of writing a space as `+`.
 public enum Percent {
-    /// Whose rules hold for `+`: in a path it is itself, in a query (as browsers' forms and curl's
-    /// `--data-urlencode` send it) a space.
+    /// Decides what `+` means. In a path it is literal. In a query it is a space, as browser forms
+    /// and curl's `--data-urlencode` send it.
     public enum Part: Sendable {
         case path
         case query
     }
 
-    /// Writes the decoded bytes and answers with how many there are, or with nil when a `%` is not
-    /// followed by two hexadecimal digits; then nothing is counted as written.
+    /// Writes the decoded bytes and returns their count. If a `%` is not followed by two
+    /// hexadecimal digits, it returns nil and counts nothing as written.
     ///
-    /// Needs room for as many bytes as come in. `writer` may write over `bytes` themselves, from
-    /// their first byte or earlier, because decoding never gets ahead of reading.
+    /// Needs room for the length of the input. `writer` may overwrite `bytes` if it starts at or
+    /// before their first byte, because writing never overtakes reading.
     public static func decode(
         _ bytes: RawSpan, as part: Part, into writer: inout ByteWriter
     ) -> Int? {
@@ -48,8 +48,7 @@ public enum Percent {
         return writer.count - before
     }
 
-    /// Whether decoding would change or refuse anything: where it would not, the bytes can be used
-    /// where they lie.
+    /// True if the bytes need no decoding and can be used in place.
     public static func isPlain(_ bytes: RawSpan, as part: Part) -> Bool {
         let end = bytes.byteCount
         let plus: UInt8 = part == .query ? 0x2B : 0x25

@@ -1,8 +1,8 @@
 /// What the next bytes of a chunked body turn out to be.
 public enum HTTPChunkedStep: Equatable, Sendable, BitwiseCopyable {
-    /// All bytes given were framing and are used up: decode again with the ones after them.
+    /// All input was framing and is consumed. Decode again with the next bytes.
     case needMore
-    /// These bytes, at least one, belong to the body. They and all before them are used up.
+    /// This range is body data and is never empty. The input is consumed up to its end.
     case data(start: Int, count: Int)
     /// The body is complete; what follows `consumed` bytes is the next request.
     case end(consumed: Int)
@@ -11,10 +11,10 @@ public enum HTTPChunkedStep: Equatable, Sendable, BitwiseCopyable {
 
 /// Takes the chunked coding off a request body (RFC 9112 7.1), a piece at a time.
 ///
-/// Framing is read bytewise by a small state machine instead of being parsed again from its start:
-/// a chunk can be longer than any buffer, so the decoder has to remember where it is anyway, and
-/// bytes it has used can be let go at once. Extensions are bounded and dropped; trailers are
-/// checked, bounded and dropped, because nothing here would act on them.
+/// A small state machine reads the framing byte by byte and never parses it twice. A chunk can be
+/// longer than any buffer, so the decoder must remember its position anyway, and consumed bytes can
+/// be released at once. Extensions are bounded and dropped. Trailers are checked, bounded and
+/// dropped, because the server does not use them.
 public struct HTTPChunkedDecoder: Sendable, BitwiseCopyable {
     private enum Phase: UInt8 {
         case sizeStart
@@ -47,8 +47,8 @@ public struct HTTPChunkedDecoder: Sendable, BitwiseCopyable {
 
     public init() {}
 
-    /// Reads on. Give it the bytes that follow those it has used up; call it again after `data`
-    /// even with none left, or when more have come.
+    /// Continues to decode. Pass the bytes that follow the consumed ones. Call it again when more
+    /// bytes arrive, and after `data` even if no bytes are left.
     public mutating func decode(_ bytes: RawSpan, limits: HTTPLimits) -> HTTPChunkedStep {
         let end = bytes.byteCount
         var index = 0

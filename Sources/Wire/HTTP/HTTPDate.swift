@@ -4,11 +4,10 @@
 public struct HTTPDate: Sendable, BitwiseCopyable {
     public static let byteCount = 29
 
-    /// The 29 characters, and three zeros that make them four words.
+    /// The 29 characters, padded with three zeros to four words.
     @usableFromInline var text: InlineArray<32, UInt8>
 
-    /// The moment `epochSeconds` after 1970 began. Years from 1 to 9999 have four digits; moments
-    /// outside of them are written as the first or the last of those.
+    /// The date for a Unix time. It is clamped to the years 1 to 9999, which fit four digits.
     public init(epochSeconds: Int64) {
         let earliest: Int64 = -62_135_596_800
         let latest: Int64 = 253_402_300_799
@@ -39,8 +38,8 @@ public struct HTTPDate: Sendable, BitwiseCopyable {
 
     /// Year, month and day of a day counted from 1970-01-01, in the Gregorian calendar.
     ///
-    /// Counting years from March puts the leap day last, so that a month's first day is a straight
-    /// line through the days of a year; 400 years are always 146,097 days.
+    /// Counting years from March puts the leap day last, so the first day of a month is a linear
+    /// function of the month. 400 years are always 146,097 days.
     private static func civil(_ day: Int64) -> (year: Int64, month: Int64, day: Int64) {
         let daysFromYearZero = day + 719_468
         let era = (daysFromYearZero >= 0 ? daysFromYearZero : daysFromYearZero - 146_096) / 146_097

@@ -1,4 +1,4 @@
-/// What the fields that frame a message say together (RFC 9112 6), gathered line by line.
+/// Collects and checks the header fields that frame a message (RFC 9112 6), line by line.
 struct HTTPFieldRules {
     private var length: UInt64 = 0
     private var said: Said = []
@@ -17,7 +17,7 @@ struct HTTPFieldRules {
     @inline(__always)
     init() {}
 
-    /// Notes one line of a known field and remembers where its value lies.
+    /// Processes one line of a known field and records the range of its value.
     @inline(__always)
     mutating func take(
         _ field: HTTPKnownField, _ bytes: RawSpan, _ start: Int, _ end: Int,
@@ -28,7 +28,8 @@ struct HTTPFieldRules {
             head.repeated |= field.bit
         } else {
             head.present |= field.bit
-            // An absolute target's host has been placed already, and wins (RFC 9112 3.2.2).
+            // The host of an absolute target is already stored and takes precedence (RFC 9112
+            // 3.2.2).
             if field != .host || head.target != .absolute {
                 head.place(field, from: start, to: end)
             }
@@ -41,13 +42,13 @@ struct HTTPFieldRules {
         return read(field, bytes, start, end, head.minorVersion)
     }
 
-    /// Decides what can only be decided when all lines are there.
+    /// Runs the checks that need all field lines.
     @inline(__always)
     func conclude(_ limits: HTTPLimits, _ head: inout HTTPRequestHead) -> HTTPRequestParser.Step {
         if !head.has(.host), head.minorVersion > 0 { return .wrong(.hostMissing) }
         if head.target == .absolute { head.present |= HTTPKnownField.host.bit }
         if head.present & HTTPKnownField.readByParser == HTTPKnownField.host.bit {
-            // Nothing was said about framing or the connection, as most often.
+            // The common case: no field concerns the framing or the connection.
             head.keepAlive = head.minorVersion > 0
             return .done
         }
@@ -81,7 +82,7 @@ struct HTTPFieldRules {
         switch field {
         case .contentLength: return readLength(bytes, start, end)
         case .transferEncoding:
-            // RFC 9112 6.1: a client that claims 1.0 can't be trusted to mean its framing.
+            // RFC 9112 6.1: Transfer-Encoding from an HTTP/1.0 client can't be trusted.
             if minorVersion == 0 { return .wrong(.codingInOldVersion) }
             return readCodings(bytes, start, end)
         case .connection:
@@ -122,8 +123,8 @@ struct HTTPFieldRules {
         return .done
     }
 
-    /// The lines of Transfer-Encoding are one list. An empty element is refused although RFC 9110
-    /// 5.6.1 lets it pass: only confusion is gained by one here.
+    /// The lines of Transfer-Encoding form one list. RFC 9110 5.6.1 allows empty elements, but we
+    /// refuse them, because here they can only cause confusion.
     private mutating func readCodings(
         _ bytes: RawSpan, _ start: Int, _ end: Int
     ) -> HTTPRequestParser.Step {

@@ -1,31 +1,29 @@
 internal import Glibc
 
-/// Sections of fields that were understood before, so that the same bytes are compared and not
-/// understood again.
+/// A cache of parsed header sections. Repeated bytes are compared instead of parsed again.
 ///
-/// A client's requests differ in their paths, and hardly ever in what comes after: the version and
-/// all fields are the same bytes from request to request. What they mean depends on nothing but the
-/// bytes and the limits, so a section that is equal to one that was accepted is accepted, and says
-/// the same. With a token in it comparing costs a tenth of understanding.
+/// A client's requests usually differ only in the path. The section after it (the version and all
+/// fields) stays the same. The parse result depends only on the bytes and the limits, so an equal
+/// section gives the same result. For a section with a token, comparing costs a tenth of parsing.
 ///
-/// Each connection has a place here, shared with others of the same remainder; the section that
-/// was met last, on whichever connection, is tried first. Where sections keep changing, so that
-/// remembering brings nothing, it is given up but for a trial now and then.
+/// A connection's entry is its number modulo the entry count. The most recent section of any
+/// connection is tried first. If sections keep changing, the cache stops storing them, except for
+/// an occasional trial.
 @safe
 public struct HTTPHeadMemo: ~Copyable {
-    /// A longer section is understood each time.
+    /// A longer section is parsed each time.
     static let bytesMax = 1024 - MemoryLayout<HTTPRequestHead>.stride
     private static let entryBytes = 1024
     static let entryCount = 256
-    /// What remembering once costs, in sections that were met again.
+    /// The cost of storing one section, measured in cache hits.
     private static let price = 4
     private static let creditMax = 64
-    /// In a count: the fields ask for nothing.
+    /// A flag in `counts`: the fields need no handling (`fieldsArePlain`).
     private static let plainMark: UInt16 = 1 << 15
     /// Without credit, only one head in this many is remembered.
     private static let trialEvery = 16
 
-    /// For each entry a head and the bytes of its section behind it; untouched until it is used.
+    /// Each entry holds a head, then the bytes of its section. Unused entries are not touched.
     private let entries: UnsafeMutableRawPointer
     private let counts: UnsafeMutablePointer<UInt16>
     /// How many sections each entry has held.
@@ -34,8 +32,8 @@ public struct HTTPHeadMemo: ~Copyable {
     private var credit = creditMax
     private var misses = 0
 
-    /// A section that is remembered here. What follows from its bytes alone, such as who sends them, can be
-    /// kept beside it for as long as `holds` says so.
+    /// Identifies a cached section. The caller may cache results that depend only on its bytes,
+    /// such as the sender's identity. They stay valid while `holds` returns true.
     public struct Section: Equatable, Sendable, BitwiseCopyable {
         public let entry: Int
         let serial: UInt32
@@ -44,10 +42,10 @@ public struct HTTPHeadMemo: ~Copyable {
         public static let count = entryCount
     }
 
-    /// The section of the head that was recalled or remembered last; nil if that one is not kept.
+    /// The section of the head that was recalled or remembered last; nil if it is not cached.
     public private(set) var section: Section?
 
-    /// The head's section is not at hand any more: its body came later.
+    /// Clears `section`, for a request whose body arrived later than its head.
     public mutating func forgetSection() { section = nil }
 
     public init() {
@@ -59,15 +57,15 @@ public struct HTTPHeadMemo: ~Copyable {
     }
 
     deinit {
-        // Tokens are among the fields.
+        // The cached fields may contain tokens.
         unsafe explicit_bzero(entries, Self.entryCount * Self.entryBytes)
         unsafe entries.deallocate()
         unsafe counts.deallocate()
         unsafe serials.deallocate()
     }
 
-    /// Understands a GET or PUT of a plain path whose section is known; false says nothing, and the
-    /// parser has to be asked.
+    /// Parses a GET or PUT of a plain path whose section is cached. False means a cache miss, and
+    /// the caller must run the parser.
     @inline(__always)
     public mutating func recall(
         _ bytes: RawSpan, connection: UInt32, limits: borrowing HTTPLimits,
@@ -96,9 +94,9 @@ public struct HTTPHeadMemo: ~Copyable {
         return true
     }
 
-    /// The same for what most requests are: a GET of a path that ends at `keyPlace` but for a last
-    /// segment with nothing to decode in it, whose fields ask for nothing. Answers where that
-    /// segment ends and where the head does, and which section it has; nil says nothing.
+    /// Like `recall`, for the most common request: a GET with plain fields, whose last path segment
+    /// starts at `keyPlace` and needs no decoding. Returns the end of that segment, the end of the
+    /// head and the section. nil means a cache miss.
     @inline(__always)
     public mutating func recallPlainRead(
         _ bytes: RawSpan, keyPlace: Int, connection: UInt32, limits: borrowing HTTPLimits
@@ -118,7 +116,7 @@ public struct HTTPHeadMemo: ~Copyable {
         )
     }
 
-    /// Remembers the section of a head that the parser has just made of these bytes.
+    /// Caches the section of a head that was just parsed from these bytes.
     public mutating func remember(
         _ bytes: RawSpan, connection: UInt32, _ head: HTTPRequestHead
     ) {

@@ -1,5 +1,5 @@
-/// The header fields this server acts on. A head remembers where each of them lies; all others
-/// are checked and passed over, and can be walked with `HTTPFieldLines`.
+/// The header fields this server acts on. A head records the range of each. Other fields are
+/// validated and skipped; `HTTPFieldLines` can iterate over them.
 public enum HTTPKnownField: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     case host
     case contentLength
@@ -36,8 +36,8 @@ public enum HTTPKnownField: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     @inlinable @inline(__always)
     var bit: UInt32 { 1 &<< UInt32(rawValue) }
 
-    /// Fields that say one thing only: a second line of them leaves two readers free to believe
-    /// different ones, which is how requests are smuggled and credentials confused.
+    /// Fields that may appear only once. With two lines, two parsers could pick different values,
+    /// which allows request smuggling and confusion of credentials.
     @inline(__always)
     static var onlyOnce: UInt32 {
         HTTPKnownField.host.bit | HTTPKnownField.contentLength.bit
@@ -49,8 +49,7 @@ public enum HTTPKnownField: UInt8, Sendable, BitwiseCopyable, CaseIterable {
             | HTTPKnownField.accessControlRequestMethod.bit
     }
 
-    /// Fields that change nothing about the answer to a read of what everybody may see. Any other
-    /// has to be looked at.
+    /// Fields that do not affect the reply to a public read. Any other field must be examined.
     static var idleInRead: UInt32 {
         HTTPKnownField.host.bit | HTTPKnownField.authorization.bit | HTTPKnownField.xAPIKey.bit
             | HTTPKnownField.contentType.bit | HTTPKnownField.accept.bit
@@ -59,7 +58,7 @@ public enum HTTPKnownField: UInt8, Sendable, BitwiseCopyable, CaseIterable {
             | HTTPKnownField.forwarded.bit
     }
 
-    /// Fields whose value the parser has to understand by itself.
+    /// Fields whose value the parser itself interprets.
     @inline(__always)
     static var readByParser: UInt32 {
         HTTPKnownField.host.bit | HTTPKnownField.contentLength.bit

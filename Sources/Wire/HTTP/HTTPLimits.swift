@@ -1,4 +1,4 @@
-/// What one request may cost before anybody knows who sent it.
+/// Limits on a request that apply before its sender is authenticated.
 public struct HTTPLimits: Sendable, BitwiseCopyable {
     /// Bytes of a request line and its fields, with the empty line that ends them. 16 KiB is what
     /// most servers and proxies accept; a longer head is answered 431.
@@ -16,8 +16,8 @@ public struct HTTPLimits: Sendable, BitwiseCopyable {
     /// largest value (8 MiB) with room for the JSON around it.
     public var bodyBytesMax: UInt64 = 8 * 1024 * 1024 + 64 * 1024
 
-    /// Bytes of chunk extensions in one body. Nobody sends them but to make a server read for
-    /// nothing, so they get about what a signature on every chunk of a real upload would need.
+    /// Bytes of chunk extensions in one body. In practice they only waste a server's time, so the
+    /// limit is about enough for a signature on every chunk of a real upload.
     public var chunkExtensionBytesMax = 16 * 1024
 
     /// Bytes after the last chunk of a body, trailers and the empty line; more is answered 431.
@@ -28,14 +28,14 @@ public struct HTTPLimits: Sendable, BitwiseCopyable {
     /// A head keeps its offsets in 16 bits.
     public static let headBytesCeiling = 65_535
 
-    /// Longer than any registered method: RFC 9112 3 has 501 for what is longer.
+    /// Longer than any registered method. A longer method is answered 501 (RFC 9112 3).
     public static let methodBytesMax = 32
 
-    /// RFC 9112 2.2 asks for at least one: old clients end a body with a CRLF too many. A few are
-    /// forgiven, an endless row of them is not a request.
+    /// Empty lines accepted before a request. RFC 9112 2.2 asks for at least one, because old
+    /// clients send an extra CRLF after a body.
     public static let emptyLinesMax = 4
 
-    /// Fifteen hexadecimal digits can't overflow 64 bits, nor can sums of them before a body's
-    /// bound stops them.
+    /// Fifteen hexadecimal digits can't overflow 64 bits. The body limit stops a sum of chunk sizes
+    /// before it overflows.
     public static let chunkSizeDigitsMax = 15
 }

@@ -9,7 +9,7 @@ public enum HTTPMethod: UInt8, Sendable, BitwiseCopyable {
     case options
     case trace
     case connect
-    /// A well-formed method that nobody here knows: 501.
+    /// A well-formed but unknown method. It is answered 501.
     case other
 
     /// The name as it is sent, for `Allow` and for logs.
@@ -33,7 +33,7 @@ public enum HTTPMethod: UInt8, Sendable, BitwiseCopyable {
     @inline(__always)
     init(word: UInt64, length: Int) {
         let spelled = length >= 8 ? word : word & ((1 &<< UInt64(length &* 8)) &- 1)
-        // A name and zeros after it make the word of the name alone.
+        // Rejects trailing zero bytes, which would give the same word as the name alone.
         guard length > 0, length <= 7, spelled &>> UInt64(length &* 8 &- 8) != 0 else {
             self = .other
             return

@@ -1,18 +1,19 @@
 public import Invariant
 
-/// Writes the head of a reply: a status line, `Date`, how the connection goes on, what the body is.
+/// Writes the head of a reply: the status line, `Date`, `Connection` and the content fields.
 ///
-/// `write` does it all for the common reply. Where more fields are needed, `start` it, add fields
-/// with `field`, and `finish` it. A reply to HEAD is the same head without the body after it. The
-/// caller has reserved the room: `bytesMax` for the fields written here, besides its own.
+/// `write` writes the whole head of a common reply. For more fields, call `start`, `field` and
+/// `finish`. A reply to HEAD is the same head without the body. The caller must reserve `bytesMax`
+/// plus room for its own fields.
 public enum HTTPReplyHead {
-    /// What `write` needs at most besides the length of its content type: the longest status line
-    /// (50), Connection (24), Date (37), Content-Type's name (16), Content-Length (38), the end (2).
+    /// The most bytes `write` needs, without the content type's value: the longest status line
+    /// (50), Connection (24), Date (37), Content-Type's name (16), Content-Length (38), the end
+    /// (2).
     public static let bytesMax = 192
 
     /// A whole head of a reply whose length is known.
     ///
-    /// `minorVersion` is the request's: an HTTP/1.0 client is told when its connection stays.
+    /// `minorVersion` is the request's. An HTTP/1.0 client needs an explicit keep-alive field.
     @inlinable @inline(__always)
     public static func write(
         _ status: HTTPStatus, contentType: StaticString, contentLength: Int, keepAlive: Bool,
@@ -26,8 +27,8 @@ public enum HTTPReplyHead {
         writer.write("\r\n\r\n")
     }
 
-    /// The status line, `Connection` where it says something, and `Date`. Its line is left open:
-    /// each `field` and `finish` begin by ending the line before.
+    /// Writes the status line, `Connection` if needed, and `Date`. The last line has no CRLF yet:
+    /// `field` and `finish` each begin by ending the previous line.
     @inlinable @inline(__always)
     public static func start(
         _ status: HTTPStatus, keepAlive: Bool, minorVersion: UInt8 = 1, date: HTTPDate,
@@ -47,8 +48,8 @@ public enum HTTPReplyHead {
         writer.write(date)
     }
 
-    /// How the body ends. Not for statuses that allow none, nor for a body that ends with the
-    /// connection, as a stream to an HTTP/1.0 client does.
+    /// Writes the field that frames the body. Do not call it if the status allows no body, or if
+    /// the body ends with the connection, as a stream to an HTTP/1.0 client does.
     @inlinable
     public static func framing(_ body: HTTPBodyFraming, into writer: inout ByteWriter) {
         switch body {
@@ -68,8 +69,8 @@ public enum HTTPReplyHead {
         writer.write(value)
     }
 
-    /// A value of `value`'s bytes; they must hold no control characters, or a peer who chose them
-    /// could write fields of its own.
+    /// Writes a field. `value` must contain no control characters, or a peer that controls it could
+    /// inject fields.
     @inlinable
     public static func field(
         _ name: StaticString, _ value: RawSpan, into writer: inout ByteWriter
@@ -101,10 +102,10 @@ public enum HTTPReplyHead {
         writer.write("\r\n\r\n")
     }
 
-    /// What tells a client that waits for it to send its body (RFC 9110 10.1.1).
+    /// The interim reply that asks a waiting client to send its body (RFC 9110 10.1.1).
     public static let continueLine: StaticString = "HTTP/1.1 100 Continue\r\n\r\n"
 
-    /// Whether bytes may stand in a field's value.
+    /// Whether these bytes are allowed in a field value.
     public static func isSafe(_ value: RawSpan) -> Bool {
         ByteScan.fieldValueEnd(value, from: 0, to: value.byteCount) == value.byteCount
     }
@@ -115,7 +116,7 @@ public enum HTTPChunkWriter {
     /// A chunk's head and tail take at most this much.
     public static let overheadMax = 16 + 2 + 2
 
-    /// Begins a chunk of `count` bytes. None is not a chunk: it would end the body.
+    /// Begins a chunk of `count` bytes. `count` must not be 0: an empty chunk ends the body.
     @inlinable
     public static func head(_ count: Int, into writer: inout ByteWriter) {
         invariant(count > 0, "an empty chunk ends a body")

@@ -1,7 +1,7 @@
-/// A request line and its fields, understood but not copied: plain data that says where in the
-/// connection's bytes each part lies. All ranges count from the first byte that was parsed.
+/// A parsed request line and its fields. It copies nothing and holds only ranges of the
+/// connection's bytes. All ranges count from the first byte that was parsed.
 public struct HTTPRequestHead: Sendable, BitwiseCopyable {
-    /// How the request says what it is about (RFC 9112 3.2).
+    /// The form of the request target (RFC 9112 3.2).
     public enum TargetForm: UInt8, Sendable, BitwiseCopyable {
         case origin
         /// `http://host/path`; the host of the target has taken the place of the Host field.
@@ -26,7 +26,7 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
     public internal(set) var hasQuery = false
     /// The path as it was sent, not percent-decoded, beginning with a slash.
     public internal(set) var path = ByteRange(start: 0, count: 0)
-    /// What stands after the first `?`.
+    /// The bytes after the first `?`.
     public internal(set) var query = ByteRange(start: 0, count: 0)
     /// Where the body, or the next request, begins.
     public internal(set) var headByteCount: UInt32 = 0
@@ -34,8 +34,8 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
     public internal(set) var fieldsStart: UInt32 = 0
     public internal(set) var body: HTTPBodyFraming = .none
 
-    /// What the slots count from: where the version stands, or the first byte where the target
-    /// holds a host. So a section of fields means the same behind any path.
+    /// The base of the offsets in the slots: the position of the version, or the first byte if the
+    /// target contains a host. So field offsets do not depend on the length of the path.
     @usableFromInline var fieldsBase: UInt32 = 0
     @usableFromInline var present: UInt32 = 0
     @usableFromInline var repeated: UInt32 = 0
@@ -44,8 +44,8 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
     /// A head that describes nothing yet, to be parsed into.
     public init() {}
 
-    /// Takes over what the fields of another head said, for a request whose fields are the same
-    /// bytes, but whose version stands at `base`.
+    /// Copies the parsed fields of another head. This request must have the same field bytes, and
+    /// its version starts at `base`.
     @inline(__always)
     mutating func takeFields(of other: borrowing HTTPRequestHead, at base: UInt32) {
         minorVersion = other.minorVersion
@@ -61,7 +61,7 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
         headByteCount = base &+ (other.headByteCount &- other.fieldsBase)
     }
 
-    /// Forgets the request before. The slots stay as they are: `present` tells which ones count.
+    /// Clears the previous request. The slots are not cleared: `present` marks the valid ones.
     @inline(__always)
     mutating func reset() {
         method = .other
@@ -81,8 +81,8 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
     @inlinable @inline(__always)
     public func has(_ field: HTTPKnownField) -> Bool { present & field.bit != 0 }
 
-    /// The fields of an HTTP/1.1 request without a body, on a connection that stays, none of which
-    /// asks for anything: a read of what everybody may see is answered by its path alone.
+    /// True for a keep-alive HTTP/1.1 request with no body and no field that needs handling. The
+    /// path alone then determines the reply to a public read.
     var fieldsArePlain: Bool {
         present & ~HTTPKnownField.idleInRead == 0 && minorVersion == 1 && keepAlive
             && body == .none
@@ -96,7 +96,7 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
         return ByteRange(start: fieldsBase &+ (slot & 0xFFFF), count: slot &>> 16)
     }
 
-    /// Whether there are more lines of the field than the one `range` tells: walk `HTTPFieldLines`.
+    /// Whether the field has more than one line. Use `HTTPFieldLines` to read them all.
     @inlinable
     public func isRepeated(_ field: HTTPKnownField) -> Bool { repeated & field.bit != 0 }
 
@@ -131,8 +131,8 @@ public struct HTTPFieldLines: Sendable, BitwiseCopyable {
         end = Int(head.headByteCount) - 2
     }
 
-    /// The next line. `bytes` are the ones the head was parsed from; that it was is why nothing
-    /// has to be checked again here.
+    /// The next line. `bytes` must be the bytes the head was parsed from. The parser validated
+    /// them, so they are not checked again.
     public mutating func next(in bytes: RawSpan) -> (name: ByteRange, value: ByteRange)? {
         guard next < end else { return nil }
         let nameEnd = ByteScan.tokenEnd(bytes, from: next, to: end)

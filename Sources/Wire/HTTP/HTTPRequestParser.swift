@@ -16,11 +16,11 @@ public enum HTTPHeadVerdict: Equatable, Sendable, BitwiseCopyable {
 
 /// Reads the head of an HTTP/1.1 or HTTP/1.0 request (RFC 9112 2 to 6), strictly.
 ///
-/// Parsing restarts from the first unread byte whenever more have come, and every decision is made
-/// at the first byte that allows it. So the verdict can't depend on how the bytes were split: for
-/// each prefix it is either `needMore` or what the whole gives, and nobody waits for the rest of a
-/// request that is already wrong. Where readers of HTTP disagree on a form, it is refused: what two
-/// servers read differently is what requests are smuggled with.
+/// Parsing restarts from the first unread byte whenever more bytes arrive. Every decision is made
+/// at the earliest possible byte, so the verdict can't depend on how the input was split: each
+/// prefix gives either `needMore` or the final verdict. The server never waits for the rest of an
+/// invalid request. Forms that HTTP parsers disagree on are refused, because they allow request
+/// smuggling.
 public enum HTTPRequestParser {
     @inlinable
     public static func parse(_ bytes: RawSpan, limits: HTTPLimits) -> HTTPHeadParsed {
@@ -32,9 +32,9 @@ public enum HTTPRequestParser {
         }
     }
 
-    /// Parses into a head that lives somewhere already, as in a connection's slot: a head is 160
-    /// bytes, and handing it from one place to the next costs a quarter of parsing a short request.
-    /// What the head holds after another verdict than `head` means nothing.
+    /// Parses into an existing head, such as the one in a connection's slot. A head is 160 bytes,
+    /// and copying it costs a quarter of parsing a short request. The head is valid only if the
+    /// verdict is `head`.
     public static func parse(
         _ bytes: RawSpan, limits: HTTPLimits, into head: inout HTTPRequestHead
     ) -> HTTPHeadVerdict {
@@ -56,7 +56,7 @@ public enum HTTPRequestParser {
     /// How reading one part of a head ended.
     enum Step: Equatable {
         case done
-        /// There are no more bytes up to `end`: too few have come, or too many are needed.
+        /// Parsing reached `end`: the input is incomplete, or it exceeds a limit.
         case ranOut
         case wrong(HTTPViolation)
     }
@@ -84,7 +84,7 @@ public enum HTTPRequestParser {
         return step
     }
 
-    /// RFC 9112 2.2: CRLFs before a request line are forgiven, a few of them.
+    /// RFC 9112 2.2: skips a limited number of CRLFs before a request line.
     @inline(never)
     private static func emptyLines(_ bytes: RawSpan, _ end: Int, _ place: inout Int) -> Step {
         var lines = 0
@@ -116,7 +116,7 @@ public enum HTTPRequestParser {
                 place &+= 4
                 return .done
             }
-            // The lowest byte that is a space, exactly; a borrow only blurs those above it.
+            // Finds the lowest space exactly. A borrow can only affect the bytes above it.
             let spaces = word ^ 0x2020_2020_2020_2020
             let zeros = (spaces &- 0x0101_0101_0101_0101) & ~spaces & 0x8080_8080_8080_8080
             if zeros != 0 {
@@ -274,7 +274,7 @@ public enum HTTPRequestParser {
         if left > 0, let next = plainHostLine(bytes, end, place, &head) {
             left &-= 1
             place = next
-            // Health checks and benchmarks send nothing else.
+            // A request without fields, as health checks and benchmarks send it.
             if place &+ 2 <= end, bytes.half(place) == 0x0A0D {
                 place &+= 2
                 return rules.conclude(limits, &head)
@@ -316,9 +316,9 @@ public enum HTTPRequestParser {
         }
     }
 
-    /// Takes the line that every request has, where and how nearly all give it: first, `Host: ` and
-    /// a plain name with or without a port. Any other form, right or wrong, is left to the general
-    /// path, which would answer the same here and costs three times as much.
+    /// Fast path for the usual first field: `Host: ` and a plain name with an optional port. Any
+    /// other form, valid or not, goes to the general path. That path gives the same result but
+    /// costs three times as much.
     @inline(__always)
     private static func plainHostLine(
         _ bytes: RawSpan, _ end: Int, _ place: Int, _ head: inout HTTPRequestHead

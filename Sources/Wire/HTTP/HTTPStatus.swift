@@ -96,6 +96,6 @@ public enum HTTPStatus: UInt16, Sendable, BitwiseCopyable, CaseIterable {
             start: line.utf8Start + prefix, count: line.utf8CodeUnitCount - prefix - ending)
     }
 
-    /// RFC 9110 6.4.1: these end with their head, whatever its fields say.
+    /// RFC 9110 6.4.1: replies with 1xx, 204 or 304 have no body, whatever their fields say.
     public var allowsBody: Bool { rawValue >= 200 && self != .noContent && self != .notModified }
 }

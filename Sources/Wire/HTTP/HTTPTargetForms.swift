@@ -1,7 +1,7 @@
-/// The forms of a request target besides a path (RFC 9112 3.2.2 to 3.2.4), and what a host is
-/// made of: a target's and a Host field's follow the same grammar.
+/// Parses request targets other than a path (RFC 9112 3.2.2 to 3.2.4), and validates hosts. A host
+/// has the same grammar in a target and in the Host field.
 enum HTTPTargetForms {
-    /// Reads a target that is no path, up to and with the space after it.
+    /// Reads a target that is not a path, including the space after it.
     @inline(never)
     static func read(
         _ bytes: RawSpan, _ end: Int, _ place: inout Int, _ head: inout HTTPRequestHead
@@ -11,8 +11,8 @@ enum HTTPTargetForms {
         return absoluteForm(bytes, end, &place, &head)
     }
 
-    /// Whether the bytes are `uri-host [ ":" port ]` (RFC 9110 7.2) with a host that is not empty:
-    /// RFC 9110 4.2.1 has an `http` URI without a host rejected.
+    /// Whether the bytes are `uri-host [ ":" port ]` (RFC 9110 7.2) with a non-empty host. RFC 9110
+    /// 4.2.1 requires that an `http` URI without a host is rejected.
     @inline(__always)
     static func isHost(_ bytes: RawSpan, from start: Int, to end: Int) -> Bool {
         let nameEnd = ByteScan.plainHostEnd(bytes, from: start, to: end)

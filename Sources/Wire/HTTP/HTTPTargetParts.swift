@@ -2,8 +2,9 @@ import Invariant
 
 /// Walks the items of a query, `name=value` between ampersands, without copying them.
 ///
-/// Names may repeat, in order. An item without `=` has an empty value and says so; empty items, as
-/// in `a&&b`, are passed over. Nothing is decoded here: an encoded `&` or `=` is part of its item.
+/// Names may repeat, and order is kept. An item without `=` is marked and has an empty value. Empty
+/// items, as in `a&&b`, are skipped. Nothing is decoded here: an encoded `&` or `=` is part of its
+/// item.
 public struct QueryItems: Sendable, BitwiseCopyable {
     /// Ranges count from the same byte as the query's range does.
     public struct Item: Equatable, Sendable, BitwiseCopyable {

@@ -1,5 +1,5 @@
-/// What is wrong with a request that can't be answered as asked. Every one closes the connection:
-/// after it nobody can say where the next request would begin.
+/// A protocol error in a request. Each one closes the connection, because the start of the next
+/// request is unknown.
 public enum HTTPViolation: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     case malformedMethod
     case unknownLongMethod
@@ -50,7 +50,7 @@ public enum HTTPViolation: UInt8, Sendable, BitwiseCopyable, CaseIterable {
         }
     }
 
-    /// For the body of the answer: `{"error":"one sentence"}`. Holds nothing that JSON escapes.
+    /// The message for the reply body, `{"error":"one sentence"}`. It needs no JSON escaping.
     public var sentence: StaticString {
         switch self {
         case .malformedMethod: "The method is not a token"

@@ -1,11 +1,11 @@
 /// Base64 (RFC 4648): the padded standard alphabet for bytes shown in JSON, and the URL-safe one
 /// without padding for tokens (RFC 7515 §2).
 ///
-/// Decoding is strict, so that one sequence of bytes has one spelling: no white space, no missing
-/// or needless padding, no stray bits at the end. Otherwise two spellings of a signature would
-/// pass for two tokens. No table is looked up and no branch depends on a character's value, since
-/// what passes here is often secret: eight characters are one integer, a byte each, and what would
-/// be a comparison is an addition that carries into the byte's high bit.
+/// Decoding is strict, so that a byte sequence has one encoding: no white space, no missing or
+/// extra padding, no stray bits at the end. Otherwise two encodings of one signature would count as
+/// two tokens. The data is often secret, so no table lookup or branch depends on a character's
+/// value. Eight characters are processed as one integer, and each comparison is an addition that
+/// carries into a byte's high bit.
 public enum Base64 {
     @frozen
     public enum Alphabet: Sendable {
@@ -27,7 +27,7 @@ public enum Base64 {
     @inlinable
     public static func decodedCountMax(_ count: Int) -> Int { count / 4 * 3 + 2 }
 
-    /// Answers how many characters were written; nil when they don't fit.
+    /// Returns the number of characters written, or nil if they don't fit.
     public static func encode(
         _ bytes: UnsafeRawBufferPointer, _ alphabet: Alphabet,
         into output: UnsafeMutableRawBufferPointer
@@ -62,8 +62,8 @@ public enum Base64 {
         return count
     }
 
-    /// Answers how many bytes were written; nil when `text` is not exactly what `encode` makes, or
-    /// when the bytes don't fit. What `output` holds after nil means nothing.
+    /// Returns the number of bytes written. Returns nil if `text` is not canonical or the bytes
+    /// don't fit; the content of `output` is then undefined.
     public static func decode(
         _ text: UnsafeRawBufferPointer, _ alphabet: Alphabet,
         into output: UnsafeMutableRawBufferPointer
@@ -95,7 +95,7 @@ public enum Base64 {
             written += 6
         }
         if at < length {
-            // The characters that lack are `A`s, which stand for zero bits.
+            // Missing characters are filled with `A`, which encodes zero bits.
             var word: UInt64 = 0x4141_4141_4141_4141
             for i in 0..<(length - at) {
                 let shift = 56 - 8 * UInt64(i)
@@ -105,7 +105,7 @@ public enum Base64 {
             for i in 0..<(count - written) {
                 unsafe output[written + i] = UInt8(truncatingIfNeeded: bits >> (40 - 8 * i))
             }
-            // Bits past the last whole byte would be a second spelling of it.
+            // Bits after the last whole byte must be zero, or the encoding is not unique.
             wrong |= bits & (1 << (48 - 8 * UInt64(count - written)) - 1)
         }
         return wrong == 0 ? count : nil
@@ -133,7 +133,7 @@ public enum Base64 {
         var values = (bits & 0xFFFF_FF00_0000) << 8 | bits & 0xFF_FFFF
         values = (values & 0x00FF_F000_00FF_F000) << 4 | values & 0x0000_0FFF_0000_0FFF
         values = (values & 0x0FC0_0FC0_0FC0_0FC0) << 2 | values & 0x003F_003F_003F_003F
-        // How far each stretch of the alphabet is from the one before. No sum leaves its byte.
+        // Adds the offset of each alphabet range from the previous one. No sum overflows its byte.
         let isStandard = alphabet == .standard
         let more =
             values &+ 0x41 &* ones &+ 6 &* atLeast(26, values)
@@ -142,8 +142,7 @@ public enum Base64 {
             &- (isStandard ? 15 : 13) &* atLeast(62, values)
     }
 
-    /// The 48 bits that eight characters stand for; leaves a bit in `wrong` where one of them is
-    /// not of the alphabet.
+    /// Decodes eight characters to 48 bits. Sets a bit in `wrong` if a character is invalid.
     @inline(__always)
     private static func bits(
         _ characters: UInt64, _ alphabet: Alphabet, _ wrong: inout UInt64

@@ -1,19 +1,18 @@
-/// A place in JSON text that moves forward over one whole token or value at a time and stops at
-/// the first byte RFC 8259 does not allow.
+/// A cursor in JSON text. It advances by one whole token or value at a time, and stops at the first
+/// byte that RFC 8259 does not allow.
 ///
-/// Everything that reads JSON here is made of it, so that there is one grammar: a scanner that is
-/// only looking for a member checks what it passes over just as the validator does. It never looks
-/// outside its bytes whatever they hold, which is why it is marked safe; it calls itself nowhere,
-/// so nesting costs no stack.
+/// All JSON readers here use this cursor, so there is one grammar: a search for a member checks the
+/// skipped text just as the validator does. The cursor is marked safe because it never reads out of
+/// bounds, whatever the input. It does not recurse, so nesting costs no stack.
 @safe
 struct JSONCursor {
     let base: UnsafeRawPointer
     let end: Int
     /// The next byte to read; after a failure, the byte that is at fault.
     var at: Int
-    /// Why the last verb answered false.
+    /// Why the last call returned false.
     var fault: JSONFault
-    /// Whether the last string passed over had a backslash in it: those without can be compared
+    /// Whether the last skipped string contained a backslash. A string without one can be compared
     /// byte by byte.
     var sawEscape: Bool
 
@@ -26,7 +25,7 @@ struct JSONCursor {
         sawEscape = false
     }
 
-    /// The byte at hand, nil at the end.
+    /// The current byte, or nil at the end.
     @inline(__always)
     var byte: UInt8? { at < end ? self[at] : nil }
 
@@ -71,7 +70,7 @@ struct JSONCursor {
         byte == 0x20 || byte == 0x0A || byte == 0x0D || byte == 0x09
     }
 
-    /// Passes `wanted` and the white space before it.
+    /// Skips `wanted` and the white space before it.
     @inline(__always)
     mutating func skip(_ wanted: UInt8, else reason: JSONFault) -> Bool {
         skipSpace()
@@ -80,7 +79,7 @@ struct JSONCursor {
         return true
     }
 
-    /// Passes the string whose opening quote is at hand.
+    /// Skips a string. The cursor must be at its opening quote.
     @inline(__always)
     mutating func skipString() -> Bool {
         sawEscape = false
@@ -92,7 +91,7 @@ struct JSONCursor {
         return skipString(from: i)
     }
 
-    /// Passes the rest of a string that is more than plain ASCII text, from `start` on.
+    /// Skips the rest of a string that is not plain ASCII text, from `start` on.
     @inline(never)
     private mutating func skipString(from start: Int) -> Bool {
         var i = start
@@ -128,7 +127,7 @@ struct JSONCursor {
     private func stringStop(from start: Int) -> Int {
         var i = start
         while i &+ 16 <= end {
-            // A byte with its high bit set is a stop too, so what it does to the rest is no matter.
+            // A byte with its high bit set is a stop anyway, so its `stringStops` is irrelevant.
             let block = unsafe (base + i).loadUnaligned(as: SIMD16<UInt8>.self)
             let stops = (block.stringStops | block) & SIMD16(repeating: 0x80)
             if !stops.isUnmarked { return i &+ stops.firstMark }
@@ -142,7 +141,7 @@ struct JSONCursor {
         return i
     }
 
-    /// Passes the escape whose backslash is at hand, both halves of a surrogate pair at once.
+    /// Skips the escape at the cursor. A surrogate pair is skipped as a whole.
     mutating func skipEscape() -> Bool {
         guard at + 1 < end else { return fail(.unexpectedEnd, at: end) }
         switch self[at + 1] {
@@ -171,7 +170,7 @@ struct JSONCursor {
         return true
     }
 
-    /// The value of four hexadecimal digits; nil, with the fault noted, where they are not.
+    /// The value of four hexadecimal digits. If they are invalid, sets `fault` and returns nil.
     mutating func fourHex(_ start: Int) -> UInt32? {
         var unit: UInt32 = 0
         for i in start..<(start + 4) {
@@ -194,7 +193,7 @@ struct JSONCursor {
         return unit
     }
 
-    /// Passes the number that starts at hand, RFC 8259 §6.
+    /// Skips the number at the cursor (RFC 8259 §6).
     @inline(__always)
     mutating func skipNumber() -> Bool {
         var i = at
@@ -245,11 +244,10 @@ struct JSONCursor {
 
     // MARK: Values
 
-    /// Passes one value and the white space before it; `depthMax` is how many arrays and objects
-    /// may be open within it.
+    /// Skips one value and the white space before it. `depthMax` limits the value's nesting.
     ///
-    /// What is open is one bit each, an object being 1, so 128 levels are one integer and there is
-    /// no stack to grow.
+    /// Each open container takes one bit (1 for an object), so 128 levels fit one integer and need
+    /// no stack.
     mutating func skipValue(depthMax: Int) -> Bool {
         var cursor = self
         let passed = cursor.passValue(depthMax: depthMax)

@@ -1,19 +1,18 @@
 /// JSON merge patch, RFC 7396: what PATCH does to a stored value.
 ///
-/// The target is never taken apart. It is walked twice beside the patch: once to find where each
-/// name that is patched has its last occurrence, once to write. So the time is that of reading both
-/// (times the logarithm of the patch's members) however they are made, members that the patch does
-/// not name keep their bytes and their order, replaced ones keep their place and new ones come last
-/// in the patch's order.
+/// No tree is built for the target. It is walked twice: once to find the last occurrence of each
+/// patched name, once to write. So for any input the time is linear in both sizes, times the
+/// logarithm of the patch's member count. Members that the patch does not name keep their bytes and
+/// their order. Replaced members keep their position, and new ones come last in the patch's order.
 ///
-/// The RFC leaves open what a repeated name means. As in most readers the last one counts, in the
-/// patch and in the target; where the patch names it, the others are dropped from the result.
+/// The RFC does not define repeated names. As in most parsers, the last occurrence wins, in the
+/// patch and in the target. If the patch has that name, the result drops the other occurrences.
 public enum JSONMergePatch {
     @frozen
     public enum Outcome: Equatable, Sendable {
         /// How many bytes of the output are the result.
         case merged(count: Int)
-        /// The output is too small; with `countMax` bytes it never is.
+        /// The output is too small. `countMax` bytes are always enough.
         case tooLarge
         /// The patch has more than 131,072 members.
         case tooManyMembers
@@ -21,7 +20,7 @@ public enum JSONMergePatch {
         case invalidTarget(offset: Int, reason: JSONFault)
     }
 
-    /// Room enough for every result: each byte of it is one of the patch or one of the target.
+    /// An upper bound for the result: each of its bytes comes from the patch or the target.
     @inlinable
     public static func countMax(
         patch: UnsafeRawBufferPointer, target: UnsafeRawBufferPointer
@@ -29,9 +28,9 @@ public enum JSONMergePatch {
 
     /// Writes `target` with `patch` applied to `output`, which must not overlap either.
     ///
-    /// A patch that is no object replaces the target, as the RFC has it, and a target that is no
-    /// object counts as an empty one; who wants to refuse those asks `JSONKind(of:)` first. The
-    /// target is read no further than it has to be then.
+    /// As the RFC requires, a patch that is not an object replaces the target, and a target that is
+    /// not an object counts as an empty object. The target is then read only as far as needed. To
+    /// refuse these cases, check `JSONKind(of:)` first.
     public static func apply(
         _ patch: UnsafeRawBufferPointer, to target: UnsafeRawBufferPointer,
         into output: UnsafeMutableRawBufferPointer
@@ -75,11 +74,11 @@ public enum JSONMergePatch {
 
     // MARK: The first walk
 
-    /// Notes for each member of the patch where the target's last member of that name has its
-    /// value, going into objects only where the patch does too. Checks the whole target.
+    /// For each member of the patch, records the value offset of the target's last member with that
+    /// name. Descends into an object only if the patch does. Validates the whole target.
     ///
-    /// Where a target's name is repeated, the members inside an earlier occurrence leave notes as
-    /// well. Those lie before the note of their parent, and that is how the second walk tells.
+    /// If the target repeats a name, members inside an earlier occurrence record offsets too. The
+    /// second walk recognises these offsets because they are smaller than their parent's.
     private static func findPlaces(
         in target: UnsafeRawBufferPointer, _ cursor: inout JSONCursor,
         _ table: inout JSONPatchTable
@@ -116,7 +115,7 @@ public enum JSONMergePatch {
             if found != JSONPatchTable.none {
                 table.note(place: cursor.at, of: found)
                 if table.members[found].kind == .object, cursor.byte == 0x7B {
-                    // The patch goes as deep and is bounded, so this is too.
+                    // The depth never exceeds that of the patch, which is bounded.
                     cursor.at += 1
                     parent = found
                     depth += 1
@@ -175,7 +174,7 @@ public enum JSONMergePatch {
                 parent = found
                 continue
             }
-            // The first walk held the depth; this one only has to get past.
+            // The first walk checked the depth. This walk only skips the value.
             guard cursor.skipValue(depthMax: JSONValidator.depthMax) else { return false }
             if found == JSONPatchTable.none {
                 writer.putComma()
@@ -216,7 +215,7 @@ public enum JSONMergePatch {
         }
     }
 
-    /// Writes an object of the patch where the target has none: itself, without its nulls at any
+    /// Writes a patch object that has no counterpart in the target. Omits null members at every
     /// level.
     private static func writeFresh(
         _ top: Int, _ patch: UnsafeRawBufferPointer, _ table: borrowing JSONPatchTable,
@@ -251,7 +250,7 @@ public enum JSONMergePatch {
     }
 }
 
-/// Where the result goes. Past the end it only remembers that there was no room.
+/// Writes the result. When the output is full, it only records the overflow.
 @safe
 private struct JSONMergeWriter {
     private let output: UnsafeMutableRawBufferPointer
@@ -283,8 +282,8 @@ private struct JSONMergeWriter {
         count += range.count
     }
 
-    /// A comma, unless the member to come is its object's first. No value ends in an opening brace,
-    /// so the last byte tells.
+    /// Writes a comma, unless the next member is the first of its object. Checking the last byte is
+    /// enough, because no value ends in an opening brace.
     mutating func putComma() {
         if count > 0, unsafe output[count - 1] != 0x7B { put(0x2C) }
     }

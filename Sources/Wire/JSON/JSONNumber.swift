@@ -1,5 +1,4 @@
-/// JSON numbers that have to be exact: counters are added to, and above 2^53 a double would lose
-/// what the client sent.
+/// Parses JSON integers exactly. Counters need this: a double loses precision above 2^53.
 public enum JSONNumber {
     @frozen
     public enum Integer: Equatable, Sendable {
@@ -17,7 +16,7 @@ public enum JSONNumber {
         if isNegative { at = 1 }
         guard at < raw.count else { return .notInteger }
         if unsafe raw[at] == 0x30, at + 1 < raw.count { return .notInteger }
-        // Summed below zero, where there is room for one more than above it.
+        // Accumulates a negative sum, because the negative range is larger by one.
         var sum: Int64 = 0
         var overflowed = false
         while at < raw.count {

@@ -2,16 +2,16 @@ import Glibc
 
 /// The members of a merge patch, all levels of it, in one flat table that is looked up by name.
 ///
-/// A patch and its target may each have a hundred thousand members, and then comparing each with
-/// each is hours: names are hashed, sorted and searched instead. The hash only saves comparisons.
-/// If all hashes collide, the lookup is still a binary search over the names.
+/// A patch and its target may each have a hundred thousand members, and comparing all pairs would
+/// take hours. So names are hashed, sorted and searched. The hash only saves comparisons. If all
+/// hashes collide, the lookup is still a binary search over the names.
 @safe
 struct JSONPatchTable: ~Copyable {
     /// How many members a patch may have in all, which bounds what one patch makes us allocate to
     /// some 20 MB. Real patches have a handful.
     static let membersMax = 131_072
 
-    /// No member: the patch itself as a parent, the end of a chain of siblings.
+    /// The null index. It is the parent of top-level members, and it ends a chain of siblings.
     static let none = -1
 
     struct Member {
@@ -19,16 +19,16 @@ struct JSONPatchTable: ~Copyable {
         var name: Range<Int>
         /// What the name decodes to, in the patch or in `decoded`.
         var text: JSONName
-        /// As sent; of an object only its first byte, since it is never copied whole.
+        /// The value as sent. For an object, only the first byte: objects are never copied whole.
         var value: Range<Int>
         var hash: UInt64
         var parent: Int32
         var firstChild: Int32 = -1
         var nextSibling: Int32 = -1
-        /// Where among `order` the children are.
+        /// The range of the children in `order`.
         var childrenStart: Int32 = 0
         var childrenEnd: Int32 = 0
-        /// Where the last member of this name in the target has its value; 0 while none was seen.
+        /// The value offset of the target's last member with this name; 0 if none was found yet.
         var place = 0
         var kind: JSONKind
         /// A later member of the patch has the same name, and counts instead.
@@ -36,11 +36,11 @@ struct JSONPatchTable: ~Copyable {
     }
 
     private(set) var members: [Member] = []
-    /// The members by parent, hash, name and place in the patch.
+    /// Member indices, sorted by parent, hash, name and position in the patch.
     private var order: [Int32] = []
     private let patch: UnsafeRawBufferPointer
-    /// The names that were sent with escapes, decoded one after the other. Never moves, since
-    /// members point into it; as large as the patch, since nothing decodes to more than it was.
+    /// Holds the decoded form of names that have escapes. The buffer never moves, because members
+    /// point into it. It is as large as the patch, because decoding never lengthens a name.
     private var decoded: UnsafeMutableRawBufferPointer?
     private var decodedCount = 0
     private var rootFirstChild: Int32 = -1
@@ -60,7 +60,7 @@ struct JSONPatchTable: ~Copyable {
         unsafe decoded?.deallocate()
     }
 
-    /// Reads the patch, which has to be an object; once, before anything else.
+    /// Reads the patch, which must be an object. Call it once, before any other method.
     mutating func read() -> Reading {
         var cursor = unsafe JSONCursor(patch)
         guard cursor.skip(0x7B, else: .notAnObject) else { return Self.invalid(cursor) }
@@ -115,7 +115,7 @@ struct JSONPatchTable: ~Copyable {
         return .read
     }
 
-    /// Reads a name and its value; of an object only the opening brace.
+    /// Reads a name and its value. For an object value, reads only the opening brace.
     private mutating func readMember(_ cursor: inout JSONCursor, parent: Int, depth: Int) -> Member?
     {
         guard cursor.byte == 0x22 else {
@@ -173,14 +173,14 @@ struct JSONPatchTable: ~Copyable {
         Int(parent == Self.none ? rootFirstChild : members[parent].firstChild)
     }
 
-    /// The member of `parent` that `name` means, the last one where the patch repeats it.
+    /// The member of `parent` with this name. If the patch repeats the name, the last one.
     func find(_ name: JSONName, in parent: Int) -> Int {
         var low = parent == Self.none ? 0 : Int(members[parent].childrenStart)
         let end = parent == Self.none ? rootEnd : Int(members[parent].childrenEnd)
         if low == end { return Self.none }
         let hash = name.hash
         var high = end
-        // The first place past all that are the same or smaller.
+        // Finds the first entry that is greater than `name`.
         while low < high {
             let middle = (low + high) / 2
             let index = Int(order[middle])
@@ -244,20 +244,20 @@ struct JSONPatchTable: ~Copyable {
     }
 }
 
-/// What a member's name decodes to, to be looked up. Without escapes that is the very text it stands
-/// in; with them it is decoded once, not at each of the many comparisons a search makes of it.
+/// A decoded member name, used for lookups. A name without escapes points into the source text. A
+/// name with escapes is decoded once, not at each comparison.
 @safe
 struct JSONName {
     let bytes: UnsafeRawBufferPointer
 
-    /// The name that stands at `name`, quotes included, in `text`, and has no escapes.
+    /// A name without escapes. `name` is its range in `text`, quotes included.
     init(plain text: UnsafeRawBufferPointer, _ name: Range<Int>) {
         unsafe bytes = UnsafeRawBufferPointer(
             rebasing: text[(name.lowerBound + 1)..<(name.upperBound - 1)])
     }
 
-    /// Decodes the name that stands at `name` into `space`, which must last as long as the answer
-    /// and is never too small if it has as many bytes.
+    /// Decodes the name in the range `name` into `space`, which must outlive the result.
+    /// `name.count` bytes of space are always enough.
     init(
         escaped text: UnsafeRawBufferPointer, _ name: Range<Int>,
         into space: UnsafeMutableRawBufferPointer
@@ -314,7 +314,7 @@ struct JSONNameScratch: ~Copyable {
 }
 
 extension JSONCursor {
-    /// What the value at hand is, by its first byte.
+    /// The kind of the value at the cursor, judged by its first byte.
     var kind: JSONKind? {
         unsafe JSONKind(of: UnsafeRawBufferPointer(start: base + at, count: min(1, end - at)))
     }

@@ -1,15 +1,14 @@
 /// Pulls the members of an object, or the elements of an array, out of a request's body as ranges
 /// of its own bytes. No tree is built: a value that is stored or passed on is never taken apart.
 ///
-/// Everything passed over is validated on the way, so one walk to `.end` both checks a document and
-/// finds its parts. Nesting is bounded for each value by itself (``JSONValidator/depthMax``): the
-/// envelope around a value doesn't count, so what one request may store another may send again.
+/// Skipped text is validated too, so one walk to `.end` both checks a document and finds its parts.
+/// The nesting limit (``JSONValidator/depthMax``) applies to each value without its envelope. So a
+/// value that one request may store is also valid inside another request.
 public enum JSONScanner {
-    /// The one member called `name` of the object that `bytes` are.
+    /// Finds the only member called `name` in the JSON object `bytes`.
     ///
-    /// Readers disagree on which of two members with one name counts, and what one of them checked
-    /// another might not be shown, so a repeated `name` is an answer of its own. Other names are
-    /// not compared.
+    /// A repeated `name` returns `.repeated`. Parsers disagree on which duplicate counts, so one
+    /// could check a different value than another uses. Other names are not checked for duplicates.
     public static func find(_ name: StaticString, in bytes: UnsafeRawBufferPointer) -> JSONFound {
         var members = unsafe JSONMembers(bytes)
         var found: Range<Int>?
@@ -40,7 +39,7 @@ public enum JSONFound: Equatable, Sendable {
     case invalid(offset: Int, reason: JSONFault)
 }
 
-/// One member of an object, as places in the text it was read from.
+/// One member of an object, as ranges of the source text.
 @frozen
 public struct JSONMember: Equatable, Sendable {
     /// The name as sent, quotes included.
@@ -154,8 +153,8 @@ private enum Place { case start, inside, over, failed }
 private enum Opening { case ready, over, failed }
 
 extension JSONCursor {
-    /// Moves past the opening bracket, or the comma after what was read last, to where the next
-    /// part has to start; or past the closing bracket to the end of the text.
+    /// Moves past the opening bracket or the next comma, to the start of the next element or
+    /// member. After the last one, moves past the closing bracket to the end of the text.
     fileprivate mutating func open(
         _ place: inout Place, _ bracket: UInt8, else reason: JSONFault
     ) -> Opening {

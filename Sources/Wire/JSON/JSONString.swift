@@ -1,5 +1,5 @@
-/// JSON strings to the bytes they stand for, and back. HTTP shows a value of UTF-8 bytes as a JSON
-/// string, RESP sees a JSON string as its raw characters, and member names are compared decoded.
+/// Decodes and encodes JSON strings. HTTP shows a value of UTF-8 bytes as a JSON string, RESP sees
+/// a JSON string as its raw characters, and member names are compared decoded.
 public enum JSONString {
     /// How many bytes `raw`, a JSON string with its quotes, decodes to at most: no escape is
     /// shorter than what it stands for.
@@ -8,9 +8,9 @@ public enum JSONString {
         max(0, raw.count - 2)
     }
 
-    /// Writes what `raw` stands for and answers how many bytes that is; nil when `raw` is not one
-    /// JSON string from quote to quote, or when it doesn't fit. Escaped pairs of surrogates become
-    /// the one character they mean.
+    /// Decodes `raw` and returns the number of bytes written. Returns nil if `raw` is not exactly
+    /// one quoted JSON string, or if the result doesn't fit. An escaped surrogate pair becomes one
+    /// character.
     public static func decode(
         _ raw: UnsafeRawBufferPointer, into output: UnsafeMutableRawBufferPointer
     ) -> Int? {
@@ -53,9 +53,9 @@ public enum JSONString {
         }
     }
 
-    /// Writes `text`, which must be UTF-8 (``UTF8Text/isValid(_:)``), as a JSON string with its
-    /// quotes, and answers the count; nil when it doesn't fit. Only what RFC 8259 §7 demands is
-    /// escaped: the quote, the backslash and control characters.
+    /// Writes `text`, which must be UTF-8 (``UTF8Text/isValid(_:)``), as a quoted JSON string.
+    /// Returns the byte count, or nil if it doesn't fit. Escapes only what RFC 8259 §7 requires:
+    /// the quote, the backslash and control characters.
     public static func encode(
         _ text: UnsafeRawBufferPointer, into output: UnsafeMutableRawBufferPointer
     ) -> Int? {
@@ -97,7 +97,7 @@ public enum JSONString {
 
     // MARK: Escapes
 
-    /// The next byte that cannot stand in a JSON string as it is; the end where there is none.
+    /// The index of the next byte that needs escaping, or the end if there is none.
     static func nextEscaped(in text: UnsafeRawBufferPointer, from start: Int) -> Int {
         var at = start
         while at + 16 <= text.count {
@@ -130,7 +130,7 @@ public enum JSONString {
     private static func hexDigit(_ digit: UInt8) -> UInt8 { digit + (digit < 10 ? 0x30 : 0x57) }
 }
 
-/// What a JSON string stands for, a piece at a time: a run of bytes as they are, or the one to four
+/// Decodes a JSON string piece by piece. A piece is a run of literal bytes, or the one to four
 /// bytes of an escape.
 @safe
 struct JSONStringPieces {
@@ -167,7 +167,7 @@ struct JSONStringPieces {
 
     init(_ raw: UnsafeRawBufferPointer) {
         cursor = unsafe JSONCursor(raw)
-        // Past the opening quote; without one the text is as good as over.
+        // Skips the opening quote. If it is missing, moves to the end.
         cursor.at = cursor.byte == 0x22 ? 1 : cursor.end
     }
 

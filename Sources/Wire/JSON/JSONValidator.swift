@@ -1,12 +1,12 @@
-/// Whether bytes are one JSON document, strictly by RFC 8259: what a client stores as JSON is given
-/// back to others byte for byte, so nothing may get in that some reader would stumble over.
+/// Checks that bytes are one JSON document, strictly by RFC 8259. Stored JSON is returned to other
+/// clients byte for byte, so every parser must be able to read it.
 ///
 /// Stricter than the grammar where it leaves room: text must be UTF-8 (§8.1), a `\u` surrogate
 /// must have its other half (§8.2), a byte order mark is refused, and nesting is bounded.
 public enum JSONValidator {
-    /// How many arrays and objects may be open at once in one value. Readers in many languages
-    /// recurse, and some give up not far above this; people's documents stay below 20. It also
-    /// makes what is open fit one 128-bit integer.
+    /// The maximum nesting depth of one value. Parsers in many languages recurse, and some fail not
+    /// far above this depth. Real documents stay below 20. With this limit the stack of open
+    /// containers fits one 128-bit integer.
     public static let depthMax = 128
 
     /// White space around the value is allowed, anything else is not. Allocates nothing.
@@ -24,8 +24,7 @@ public enum JSONValidator {
 @frozen
 public enum JSONVerdict: Equatable, Sendable {
     case valid
-    /// `offset` is of the first byte that cannot stand where it does; the length, if text ends too
-    /// early.
+    /// `offset` is the first invalid byte, or the length of the text if it ends too early.
     case invalid(offset: Int, reason: JSONFault)
 }
 
@@ -74,8 +73,8 @@ public enum JSONFault: UInt8, Equatable, Sendable {
 public enum JSONKind: UInt8, Equatable, Sendable {
     case object, array, string, number, boolean, null
 
-    /// Nil for no bytes but white space, or where no value starts like this. Says nothing about
-    /// what follows the first byte.
+    /// Nil if the text is only white space or its first byte starts no value. Later bytes are not
+    /// checked.
     public init?(of bytes: UnsafeRawBufferPointer) {
         var cursor = unsafe JSONCursor(bytes)
         cursor.skipSpace()

@@ -1,9 +1,9 @@
 /// Whether bytes are UTF-8, by the table of RFC 3629 §4: no overlong forms, no surrogates, nothing
 /// above U+10FFFF.
 ///
-/// HTTP and streams show a value as a JSON string only when this says yes, and as base64
-/// otherwise, so it runs over every byte value that is read. Text is mostly ASCII: that is passed
-/// 16 bytes at a time.
+/// HTTP and streams show a value as a JSON string if it is valid UTF-8, and as base64 otherwise. So
+/// this check runs on every read of a byte value. Text is mostly ASCII, which is skipped 16 bytes
+/// at a time.
 public enum UTF8Text {
     public static func isValid(_ bytes: UnsafeRawBufferPointer) -> Bool {
         guard let base = bytes.baseAddress else { return true }
@@ -59,8 +59,8 @@ public enum UTF8Text {
     private static func isContinuation(_ byte: UInt8) -> Bool { byte & 0xC0 == 0x80 }
 }
 
-/// Sixteen bytes looked at as one. What is looked for is marked by its high bit, in arithmetic that
-/// is a handful of vector instructions also where comparing vectors is not.
+/// Searches sixteen bytes at once and marks each match in its high bit. The arithmetic compiles to
+/// a few vector instructions, even where a vector comparison does not.
 extension SIMD16<UInt8> {
     /// Marks the bytes that equal `byte`, and no others.
     @inline(__always)
@@ -69,8 +69,8 @@ extension SIMD16<UInt8> {
         return (rest &- SIMD16(repeating: 1)) & ~rest & SIMD16(repeating: 0x80)
     }
 
-    /// Marks, among the bytes below 0x80, what cannot stand in a JSON string as it is: quote,
-    /// backslash, control character. Other bits, and those of bytes above, mean nothing.
+    /// Marks the ASCII bytes that JSON must escape: quote, backslash and control characters. The
+    /// low bits, and the results for bytes from 0x80 on, are undefined.
     @inline(__always)
     var stringStops: SIMD16<UInt8> {
         let one = SIMD16(repeating: 1)
@@ -86,7 +86,7 @@ extension SIMD16<UInt8> {
         return halves[0] | halves[1] == 0
     }
 
-    /// The place of the first marked byte of which there must be one; all other bits must be clear.
+    /// The index of the first marked byte. One must exist, and all other bits must be clear.
     @inline(__always)
     var firstMark: Int {
         let halves = unsafe unsafeBitCast(self, to: SIMD2<UInt64>.self)

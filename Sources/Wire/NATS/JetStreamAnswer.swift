@@ -1,11 +1,11 @@
-/// What JetStream says to a request, as far as anybody here needs it.
+/// The parts of a JetStream reply that the node uses.
 public struct JetStreamAnswer: Equatable, Sendable {
-    /// The place of a stored message.
+    /// The sequence number of a stored message.
     public var sequence: UInt64?
-    /// JetStream's own code, such as 10071; 0 if it carried out what was asked.
+    /// JetStream's error code, such as 10071; 0 on success.
     public var errorCode = 0
     public var reason = ""
-    /// How many copies of the stream there are to be.
+    /// The configured number of replicas of the stream.
     public var replicas: Int?
 
     /// What a stream holds.
@@ -15,13 +15,13 @@ public struct JetStreamAnswer: Equatable, Sendable {
         public var bytes: UInt64
         public var firstSequence: UInt64
         public var lastSequence: UInt64
-        /// Only if they were asked for.
+        /// Filled only if the request asked for subjects.
         public var subjects: [String]
     }
 
     public init(sequence: UInt64? = nil) { self.sequence = sequence }
 
-    /// Codes that mean something to a client.
+    /// Error codes that the client handles.
     public static let wrongSequence = 10071
     /// Another append to this subject is under way, and its sequence is not known yet.
     public static let sequenceInFlight = 10164
@@ -36,7 +36,7 @@ public struct JetStreamAnswer: Equatable, Sendable {
         return UInt64(reason[reason.index(after: colon)...].drop { $0 == " " })
     }
 
-    /// nil: not an answer of JetStream.
+    /// Returns nil if the text is not a JetStream reply.
     public static func parse(_ text: [UInt8]) -> JetStreamAnswer? {
         unsafe text.withUnsafeBytes { bytes in
             var answer = JetStreamAnswer()
@@ -80,7 +80,7 @@ public struct JetStreamAnswer: Equatable, Sendable {
             lastSequence: number("last_seq", in: bytes) ?? 0, subjects: subjects)
     }
 
-    /// The member of an object that is a whole number.
+    /// The value of the named member, if it is a whole number.
     public static func number(_ name: StaticString, in bytes: UnsafeRawBufferPointer) -> UInt64? {
         guard case .found(let range) = unsafe JSONScanner.find(name, in: bytes),
             case .exact(let value) = unsafe JSONNumber.integer(
@@ -89,7 +89,7 @@ public struct JetStreamAnswer: Equatable, Sendable {
         return UInt64(exactly: value)
     }
 
-    /// The member of an object that is a string.
+    /// The value of the named member, if it is a string.
     public static func string(_ name: StaticString, in bytes: UnsafeRawBufferPointer) -> String? {
         guard case .found(let range) = unsafe JSONScanner.find(name, in: bytes) else { return nil }
         let raw = unsafe UnsafeRawBufferPointer(rebasing: bytes[range])

@@ -1,10 +1,11 @@
-/// One frame of what a NATS server sends to its client, as places in the bytes received.
+/// One frame from a NATS server, as ranges of the received bytes.
 ///
-/// The protocol is text: a line with words, and behind MSG and HMSG as many bytes as the line says. Parsing begins
-/// again at the first unread byte whenever more arrive; what is read twice is a short line.
+/// A frame is a line of words. MSG and HMSG lines give the length of a payload that follows.
+/// Parsing restarts at the first unread byte whenever more bytes arrive, so only a short line is
+/// read twice.
 @frozen
 public enum NATSFrame: Equatable, Sendable {
-    /// What the server is and can do, as JSON. It comes again whenever that changes.
+    /// The server's identity and capabilities, as JSON. The server resends it after each change.
     case info(Range<Int>)
     case ping
     case pong
@@ -18,7 +19,7 @@ public enum NATSFrame: Equatable, Sendable {
         /// The frame is not whole; it has at least this many bytes.
         case needMore(Int)
         case frame(NATSFrame, byteCount: Int)
-        /// This is no NATS server, or one that does not keep to the protocol.
+        /// The peer is not a NATS server, or it violates the protocol.
         case violation(NATSViolation)
     }
 
@@ -34,7 +35,7 @@ public enum NATSFrame: Equatable, Sendable {
             return end == lineBytesMax ? .violation(.lineTooLong) : .needMore(end + 1)
         }
         let next = lineEnd + 1
-        // The carriage return may be missing, as the server's own parser has it.
+        // The carriage return is optional, as in the server's own parser.
         let line = 0..<(lineEnd > 0 && bytes.byte(lineEnd - 1) == 0x0D ? lineEnd - 1 : lineEnd)
         var words = NATSWords(bytes, line)
         guard let verb = words.next() else { return .violation(.unknownVerb) }
@@ -56,7 +57,7 @@ public enum NATSFrame: Equatable, Sendable {
         return .violation(.unknownVerb)
     }
 
-    /// `MSG subject sid [reply-to] bytes`, and `HMSG` with the headers' bytes before those of both together.
+    /// Parses `MSG subject sid [reply-to] bytes`. `HMSG` has the header length before the total.
     private static func message(
         _ words: inout NATSWords, after line: Int, hasHeaders: Bool
     ) -> Parsed {
@@ -122,7 +123,8 @@ public enum NATSHeaders {
         return words.nextNumber(max: 999)
     }
 
-    /// The first value of that name, without the white space around it. Names are compared as they are written.
+    /// The first value of that name, without the white space around it. Names are compared as they
+    /// are written.
     public static func value(
         of name: StaticString, in bytes: RawSpan, _ headers: Range<Int>
     ) -> Range<Int>? {

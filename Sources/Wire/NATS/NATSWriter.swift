@@ -1,6 +1,7 @@
-/// What a client sends to a NATS server, appended to the bytes that wait to be sent.
+/// Appends client commands for a NATS server to an output buffer.
 public enum NATSWriter {
-    /// The first thing a client says. `no_responders`: a request that nobody hears is answered at once with status 503.
+    /// The client's first command. With `no_responders`, a request that has no subscriber gets
+    /// status 503 at once.
     public static func connect(
         user: String, password: String, name: String, needsTLS: Bool, to output: inout [UInt8]
     ) {
@@ -33,7 +34,7 @@ public enum NATSWriter {
         output += [0x0D, 0x0A]
     }
 
-    /// With one header.
+    /// Publishes a message with one header.
     public static func publish(
         _ subject: String, replyTo: String, header name: String, _ value: UInt64,
         _ payload: [UInt8], to output: inout [UInt8]

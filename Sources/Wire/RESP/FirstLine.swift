@@ -1,20 +1,21 @@
 /// Which protocol a connection on the main port speaks, by the first bytes that came.
 ///
-/// RESP's own form begins with `*`. People, load balancers and `redis-benchmark` also send lines of
-/// words, as in `PING`: such a line is one if it begins with a command and is no request line of
-/// HTTP. So a browser, which always names its version of HTTP, can be made to send no command.
+/// Standard RESP begins with `*`. People, load balancers and `redis-benchmark` also send inline
+/// commands, such as `PING`. A line counts as an inline command if it begins with a command name
+/// and is not an HTTP request line. A browser always sends its HTTP version, so it can't be tricked
+/// into sending a command.
 public enum FirstLine: Equatable, Sendable {
-    /// More bytes will tell.
+    /// More bytes are needed.
     case undecided
     case http
-    /// HTTP/2 that the client knows of already: its preface begins with `PRI * HTTP/2.0`.
+    /// HTTP/2 with prior knowledge: its preface begins with `PRI * HTTP/2.0`.
     case http2
     case resp
-    /// RESP, in lines of words.
+    /// RESP with inline commands.
     case inlineRESP
 
-    /// Blank lines that may come first: one before a request (RFC 9112 2.2), and what `redis-cli --pipe`
-    /// sends when it has nothing to send.
+    /// Blank lines that may come first: one before a request (RFC 9112 2.2), and what
+    /// `redis-cli --pipe` sends when it has nothing to send.
     private static let blankBytesMax = 8
     /// No command has a longer name.
     private static let wordBytesMax = 15
@@ -59,8 +60,8 @@ public enum FirstLine: Equatable, Sendable {
             UnsafeRawBufferPointer(rebasing: bytes[end...]), isGet: Self.isGet(word))
     }
 
-    /// What follows a command's name decides: the one that is a method of HTTP as well is followed by a
-    /// path there, and every request line names a version.
+    /// Decides by the text after the command name. GET is also an HTTP method, but in HTTP a path
+    /// follows it. Every HTTP request line also names a version.
     private static func line(_ rest: UnsafeRawBufferPointer, isGet: Bool) -> FirstLine {
         if isGet, unsafe endsLine(rest[0]) { return .http }
         if isGet, rest.count > 1, unsafe rest[1] == UInt8(ascii: "/") { return .http }

@@ -1,8 +1,8 @@
-/// Redis' patterns: `*`, `?`, `[a-c]`, `[^x]`, and a backslash before what is meant as it stands.
+/// Redis' patterns: `*`, `?`, `[a-c]`, `[^x]`, and a backslash to escape a character.
 public enum Glob {
-    /// Stars that one pattern may have within each other: each could double the work.
+    /// The maximum recursion depth for stars. Each level could double the work.
     private static let nestingMax = 1000
-    /// Bytes of the pattern times bytes of the text, up to which the text is looked at place by place.
+    /// The simple matcher is used while pattern length times text length is within this limit.
     private static let simpleWorkMax = 8192
 
     /// Whether all of `text` matches.
@@ -22,7 +22,7 @@ public enum Glob {
         unsafe plainCount(pattern) == pattern.count
     }
 
-    /// How many bytes a pattern begins with that stand for themselves: so all that matches does.
+    /// The length of the pattern's literal prefix. Every match begins with that prefix.
     public static func plainCount(_ pattern: UnsafeRawBufferPointer) -> Int {
         for place in 0..<pattern.count {
             switch unsafe pattern[place] {
@@ -34,8 +34,8 @@ public enum Glob {
         return pattern.count
     }
 
-    /// `skipsLonger`: a star further in has met the end of the text, so no longer match of a star
-    /// before it can help. It is what keeps `a*a*a*a*b` from taking for ever.
+    /// `skipsLonger` is set when a later star has reached the end of the text. Extending an earlier
+    /// star can't help then. This keeps `a*a*a*a*b` from taking exponential time.
     private static func matches(
         _ pattern: UnsafeRawBufferPointer, _ patternStart: Int, _ text: UnsafeRawBufferPointer,
         _ textStart: Int, _ ignoringCase: Bool, _ skipsLonger: inout Bool, _ depth: Int
@@ -83,13 +83,13 @@ public enum Glob {
         return p == pEnd && t == tEnd
     }
 
-    /// The same for long patterns and texts, which take hours place by place. It goes through the
-    /// pattern once and keeps a bit for each place of the text that may come next.
+    /// The matcher for long patterns and texts, where backtracking would take hours. It reads the
+    /// pattern once and keeps a bit for each text position that may come next.
     private static func matchesAtOnce(
         _ pattern: UnsafeRawBufferPointer, _ text: UnsafeRawBufferPointer
     ) -> Bool {
         let width = text.count / 64 + 1
-        // For each byte value, and one more: the places of all smaller bytes.
+        // For each value from 0 to 256, a bit set of the positions that hold a smaller byte.
         var smaller = [UInt64](repeating: 0, count: 257 * width)
         for place in 0..<text.count {
             unsafe smaller[(Int(text[place]) + 1) * width + place / 64] |= 1 << UInt64(place % 64)

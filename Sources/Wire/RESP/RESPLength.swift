@@ -1,7 +1,7 @@
-/// Lengths as nearly all commands have them: one to three digits.
+/// Fast path for lengths of one to three digits, which nearly all commands have.
 enum RESPLength {
-    /// The number whose digits begin at `start`, and where what follows its line begins. Nil where it
-    /// is longer, no number, or not all here: then the general way decides.
+    /// Returns the number at `start` and the offset after its line. Returns nil if the number is
+    /// too long, invalid or incomplete; the general parser then handles it.
     @inline(__always)
     static func short(
         _ bytes: UnsafeRawBufferPointer, at start: Int
@@ -20,10 +20,10 @@ enum RESPLength {
     }
 }
 
-/// A look at the commands of a pipeline before any of them is carried out.
+/// Peeks at the commands of a pipeline before they run.
 public enum RESPLookahead {
-    /// The first word after the name of the command that begins at `start`, and where the next one
-    /// begins; nil where it has none, or is not whole and plain.
+    /// Returns the first argument of the command at `start`, and the offset of the next command.
+    /// Returns nil if the command has no argument, is incomplete or has an unusual form.
     @inline(__always)
     public static func key(
         _ bytes: UnsafeRawBufferPointer, at start: Int

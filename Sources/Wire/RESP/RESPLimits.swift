@@ -1,7 +1,7 @@
-/// What a client may send at most, in one request.
+/// The size limits of one request.
 ///
-/// The lower bounds hold for clients that have not logged in: a stranger gets no memory to speak
-/// of. The sentences for what lies beyond are Redis' own, because clients look at them.
+/// Stricter limits apply before login, so an unauthenticated client gets almost no memory. The
+/// error messages are those of Redis, because clients inspect them.
 public struct RESPLimits: Sendable, BitwiseCopyable {
     /// Arguments of one command, its name included.
     public var argumentsMax = 1024 * 1024
@@ -9,18 +9,17 @@ public struct RESPLimits: Sendable, BitwiseCopyable {
     public var bulkBytesMax = 512 << 20
     /// All arguments of one command together.
     public var requestBytesMax = 512 << 20
-    /// Whether a command may also be a line of words. Only on a port where nothing but RESP is
-    /// spoken: elsewhere a line of words is HTTP.
+    /// Whether inline commands (lines of words) are accepted on this connection.
     public var allowsInline = false
-    /// Whether these are a stranger's bounds, which have sentences of their own.
+    /// Whether these are the limits before login, which have their own error messages.
     public var isStrangers = false
 
-    /// The longest line: a length, or a command of words (Redis: 64 KiB).
+    /// The longest length line or inline command (Redis: 64 KiB).
     public static let lineBytesMax = 64 * 1024
 
     public init() {}
 
-    /// Before authentication, where it is asked for.
+    /// The limits before login, on a node that requires authentication.
     public static var stranger: RESPLimits {
         var limits = RESPLimits()
         limits.argumentsMax = 10

@@ -1,10 +1,10 @@
 /// A line of words with Redis' quoting, as people type it: `SET "a key" 'it''s'`.
 ///
-/// In double quotes `\n \r \t \b \a \xHH` stand for what they stand for in C, and a backslash
-/// before another character for that character; in single quotes only `\'` is special. A closing
-/// quote has to be followed by a space or the end.
+/// In double quotes, `\n \r \t \b \a \xHH` mean the same as in C, and a backslash makes any other
+/// character literal. In single quotes only `\'` is special. A closing quote must be followed by a
+/// space or the end of the line.
 public enum RESPLine {
-    /// The words of a line into the list's own memory; false where a quote is not closed.
+    /// Splits a line into words, copied into `arguments`. Returns false for an unclosed quote.
     public static func split(
         _ line: UnsafeRawBufferPointer, into arguments: inout RESPArguments
     ) -> Bool {
@@ -38,7 +38,7 @@ public enum RESPLine {
         }
     }
 
-    /// What stands in quotes; answers with the place after the closing one.
+    /// Reads a quoted word and returns the offset after the closing quote.
     private static func quoted(
         _ line: UnsafeRawBufferPointer, from start: Int, by quote: UInt8,
         into room: UnsafeMutableRawPointer, _ written: inout Int

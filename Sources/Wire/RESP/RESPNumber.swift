@@ -32,7 +32,7 @@ public enum RESPNumber {
         return value < 1 << 63 ? Int64(value) : nil
     }
 
-    /// A number as C's `strtod` reads it, all of the text and not a NaN: `1e3`, `inf`, `0x1p4`.
+    /// Parses the whole text as C's `strtod` does: `1e3`, `inf`, `0x1p4`. Refuses NaN.
     public static func double(_ text: UnsafeRawBufferPointer) -> Double? {
         guard let copy = unsafe terminated(text) else { return nil }
         defer { unsafe copy.deallocate() }
@@ -74,7 +74,7 @@ public enum RESPNumber {
     public typealias Long = Double
     #endif
 
-    /// Longer texts are no numbers to Redis.
+    /// Redis does not accept a longer text as a number.
     private static let longTextBytesMax = 5 * 1024
 
     public static func long(_ text: UnsafeRawBufferPointer) -> Long? {
@@ -92,7 +92,7 @@ public enum RESPNumber {
         return value
     }
 
-    /// The sum's text for people: seventeen decimals, then no zeros that say nothing.
+    /// Formats the sum with seventeen decimals and removes trailing zeros.
     public static func text(_ value: Long, _ body: (UnsafeRawBufferPointer) -> Void) {
         #if arch(x86_64)
         let format = "%.17Lf"
@@ -114,8 +114,7 @@ public enum RESPNumber {
 
     // MARK: C's side
 
-    /// A copy with a zero at its end; nil where C would read less than what is there, or skip a
-    /// space at its beginning.
+    /// A zero-terminated copy. Returns nil if C would stop early or skip leading white space.
     private static func terminated(
         _ text: UnsafeRawBufferPointer
     ) -> UnsafeMutablePointer<CChar>? {

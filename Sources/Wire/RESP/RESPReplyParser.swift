@@ -1,16 +1,16 @@
 import Glibc
 
-/// Reads replies of RESP2 and RESP3, in any pieces: feed it what has arrived, ask for replies until
-/// it has none.
+/// An incremental parser of RESP2 and RESP3 replies. Feed it the received bytes, then call `next`
+/// until it needs more.
 ///
-/// It goes on where it stopped, so a reply of a million values in a thousand pieces is read once.
-/// What a server may make it hold is bounded: a length of more than `bulkBytesMax`, more values
-/// than `valuesMax` in one reply or deeper nesting than `nestingMax` is a violation.
+/// It resumes where it stopped, so a reply of a million values in a thousand pieces is read once.
+/// Its memory is bounded: a reply that exceeds `bulkBytesMax`, `valuesMax` or `nestingMax` is a
+/// violation.
 public struct RESPReplyParser: Sendable {
     public enum Step: Equatable, Sendable {
         case needMore
         case reply(RESPValue)
-        /// The other side does not speak the protocol; the sentence says how.
+        /// The peer violated the protocol. The string describes how.
         case violation(String)
     }
 
@@ -24,7 +24,7 @@ public struct RESPReplyParser: Sendable {
     private var open: [Aggregate] = []
     private var values = 0
     private var failure: String? = nil
-    /// Up to here the line that is being read has no end.
+    /// The search for the end of the current line has reached this offset.
     private var scanned = 0
 
     private enum Kind { case array, map, set, push, attribute }
@@ -34,7 +34,7 @@ public struct RESPReplyParser: Sendable {
         /// Values still to come, keys of a map counted.
         var left: Int
         var values: [RESPValue] = []
-        /// Of an attribute: what it said, once that is whole and its value is awaited.
+        /// The pairs of a complete attribute that waits for the value it describes.
         var said: [(RESPValue, RESPValue)]? = nil
     }
 
@@ -72,7 +72,7 @@ public struct RESPReplyParser: Sendable {
         }
     }
 
-    // MARK: One value, or the head of many
+    // MARK: Single values and aggregate headers
 
     private enum Part {
         case needMore
@@ -175,7 +175,7 @@ public struct RESPReplyParser: Sendable {
         return .opened
     }
 
-    /// Puts a value where it belongs; answers with the whole reply when it was the last.
+    /// Adds a value to the open aggregate. Returns the reply if this value completes it.
     private mutating func close(_ value: RESPValue) -> RESPValue? {
         var value = value
         while let last = open.indices.last {

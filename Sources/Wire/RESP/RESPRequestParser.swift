@@ -2,23 +2,22 @@ import Invariant
 
 /// Reads commands as Redis clients send them: an array of bulk strings, or a line of words.
 ///
-/// A parser is plain data that remembers how far it came in one command, as offsets from the
-/// command's first byte. Where a command is whole at first sight, as nearly all are, it is read
-/// once. One that comes in pieces is gathered by the connection and read on from where its last
-/// piece ended, so that the bytes of a command of a million arguments are looked at once, however
-/// they were split.
+/// The parser is plain data. It records its progress as offsets from the command's first byte.
+/// Nearly all commands arrive whole and are read in one pass. If a command arrives in pieces, the
+/// connection buffers them and the parser resumes where it stopped. So even a command of a million
+/// arguments is read only once.
 public struct RESPRequestParser: BitwiseCopyable {
     public enum Step {
-        /// `bytes` is what is known to be missing still; at least 1.
+        /// At least `bytes` more bytes are needed; never 0.
         case needMore(bytes: Int)
-        /// A command of this many bytes; its arguments are in the list. An empty line, or an empty
-        /// array, is one without arguments, which is answered with nothing.
+        /// A complete command of this length. Its arguments are in the list. An empty line or empty
+        /// array has no arguments and gets no reply.
         case command(bytes: Int)
-        /// The connection ends after this sentence.
+        /// The connection closes after this error is sent.
         case violation(RESPViolation)
     }
 
-    /// Where reading goes on.
+    /// The offset at which parsing resumes.
     private var at = 0
     /// Arguments still to come; -1 while the array's own line is missing.
     private var left = -1
@@ -103,7 +102,7 @@ public struct RESPRequestParser: BitwiseCopyable {
             }
             let end = at + bulk + 2
             guard end <= bytes.count else { return .needMore(bytes: end - bytes.count) }
-            // Like Redis, whatever two bytes stand there.
+            // Like Redis, skips the two closing bytes without checking them.
             arguments.append(at, bulk)
             at = end
             bulk = -1
@@ -123,14 +122,14 @@ public struct RESPRequestParser: BitwiseCopyable {
     @inline(__always)
     private static func lineEnd(_ bytes: UnsafeRawBufferPointer, from start: Int) -> LineEnd {
         var end = start
-        // Lengths have a few digits; the bound is only met by what is no length.
+        // A length has few digits, so only invalid input reaches the bound.
         let bound = min(bytes.count, start + RESPLimits.lineBytesMax)
         while end < bound, unsafe bytes[end] != 0x0D { end += 1 }
         if end + 1 < bytes.count, end < bound { return .at(end) }
         return .missing(isTooLong: bytes.count - start >= RESPLimits.lineBytesMax)
     }
 
-    /// A line of words, or an empty one between commands, which is passed over everywhere.
+    /// Parses an inline command. An empty line between commands is skipped on every port.
     private mutating func line(
         _ bytes: UnsafeRawBufferPointer, _ limits: RESPLimits, into arguments: inout RESPArguments
     ) -> Step {
@@ -159,7 +158,7 @@ public struct RESPRequestParser: BitwiseCopyable {
     }
 }
 
-/// Why a connection can't go on: what it sent is not the protocol.
+/// A protocol error that ends the connection.
 public enum RESPViolation: Equatable, Sendable {
     case arrayLength, bulkLength
     case strangersArray, strangersBulk
@@ -193,10 +192,10 @@ public enum RESPViolation: Equatable, Sendable {
     }
 }
 
-/// The arguments of one command: where each lies, counted from the command's first byte, or, for
-/// words that had to be unquoted, in memory of the list's own.
+/// The arguments of one command, as ranges from the command's first byte. Words that had to be
+/// unquoted are stored in the list's own buffer instead.
 ///
-/// The list is used again for every command, so in steady state it asks for no memory.
+/// The list is reused for every command, so it does not allocate in steady state.
 @safe
 public struct RESPArguments: ~Copyable {
     private var ranges: UnsafeMutablePointer<ByteRange>
@@ -237,7 +236,7 @@ public struct RESPArguments: ~Copyable {
             start: start + Int(range.start), count: Int(range.count))
     }
 
-    /// All of them, when the command's first byte is at `base`; good until the list changes.
+    /// All arguments, when the command's first byte is at `base`. Valid until the list changes.
     @inline(__always)
     public func words(of base: UnsafeRawPointer) -> RESPWords {
         unsafe RESPWords(ranges, wordsBase ?? base, count: count)
@@ -249,13 +248,13 @@ public struct RESPArguments: ~Copyable {
         return unsafe ranges[number]
     }
 
-    /// Set where the arguments are words of a line.
+    /// Non-nil if the arguments come from an inline command.
     @usableFromInline
     var wordsBase: UnsafeRawPointer? {
         wordsCount > 0 ? unsafe UnsafeRawPointer(words) : nil
     }
 
-    /// Memory goes back that only an unusual command needed.
+    /// Frees the memory that an unusually large command needed.
     public mutating func shrink() {
         guard capacity > 4096 else { return }
         unsafe ranges.deallocate()
@@ -264,7 +263,7 @@ public struct RESPArguments: ~Copyable {
         count = 0
     }
 
-    /// Room for the words of a line of this many bytes; one more, so that there is a first byte.
+    /// Reserves room for the words of a line, plus one byte so that the buffer is never empty.
     @unsafe
     mutating func beginWords(_ bytes: Int) -> UnsafeMutableRawPointer {
         if bytes + 1 > wordsCapacity {

@@ -14,9 +14,9 @@ public indirect enum RESPValue: Equatable, Sendable {
     case boolean(Bool)
     case bigNumber([UInt8])
     case verbatim(kind: [UInt8], [UInt8])
-    /// Something the server says unasked: a message of a subscription.
+    /// An unsolicited message from the server, for a subscription.
     case push([RESPValue])
-    /// What was said about the reply that follows it.
+    /// Metadata about a reply, and that reply.
     case attribute([(RESPValue, RESPValue)], of: RESPValue)
 
     public static func == (one: RESPValue, other: RESPValue) -> Bool {

@@ -1,9 +1,9 @@
 public import Invariant
 
-/// The words of one command, wherever they lie: a look at memory that somebody else keeps.
+/// A view of the words of one command. It does not own their memory.
 ///
-/// Packed, a command is one block that can be sent to another thread or kept for later: the count of
-/// words, where each lies, their bytes.
+/// A packed command is one block that can be sent to another thread or kept for later. It holds the
+/// word count, the ranges and the bytes.
 @safe
 public struct RESPWords: BitwiseCopyable {
     @usableFromInline let ranges: UnsafePointer<ByteRange>
@@ -31,7 +31,7 @@ public struct RESPWords: BitwiseCopyable {
         return unsafe RESPWords(ranges + dropped, base, count: count - dropped)
     }
 
-    /// A command of some of this one's words, behind one that stands for its name.
+    /// A command made of a range of these words. The word before the range serves as its name.
     public func part(_ words: Range<Int>) -> RESPWords {
         invariant(words.lowerBound > 0 && words.upperBound <= count, "words that were not sent")
         return unsafe RESPWords(
@@ -42,7 +42,7 @@ public struct RESPWords: BitwiseCopyable {
 
     private static let headBytes = 8
 
-    /// What the command takes packed; a multiple of eight.
+    /// The size of the packed command; a multiple of eight.
     public var packedBytes: Int {
         var bytes = 0
         for number in 0..<count { bytes += unsafe Int(ranges[number].count) }
@@ -68,7 +68,7 @@ public struct RESPWords: BitwiseCopyable {
         }
     }
 
-    /// A packed command of words that lie side by side.
+    /// Packs a command whose words are stored together in `bytes`.
     public static func packed(_ ranges: [ByteRange], _ bytes: [UInt8]) -> [UInt64] {
         unsafe ranges.withUnsafeBufferPointer { ranges in
             unsafe bytes.withUnsafeBytes { bytes in
@@ -87,7 +87,7 @@ public struct RESPWords: BitwiseCopyable {
         }
     }
 
-    /// A look at a packed command.
+    /// A view of a packed command.
     @unsafe
     public init(packed place: UnsafeRawPointer) {
         let count = unsafe Int(place.load(as: UInt64.self))

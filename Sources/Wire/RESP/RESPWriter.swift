@@ -1,10 +1,10 @@
 import Glibc
 import Invariant
 
-/// Replies, one after another, in memory that grows as it has to and is used again.
+/// Appends replies to a growable, reusable buffer.
 ///
-/// What RESP3 has types for and RESP2 has not is written as Redis writes it to older clients: a
-/// map as a flat array, a set as an array, a double as its text, null as the null of its place.
+/// RESP2 clients get RESP3 types as Redis sends them: a map as a flat array, a set as an array, a
+/// double as text, and null as a null string or a null array.
 @safe
 public struct RESPWriter: ~Copyable {
     /// 2 or 3: what the client asked for with HELLO.
@@ -12,13 +12,12 @@ public struct RESPWriter: ~Copyable {
     private var base: UnsafeMutablePointer<UInt8>
     private var capacity: Int
     public private(set) var count = 0
-    /// Long values that stand in the replies by reference.
+    /// Long values that the replies include by reference.
     public private(set) var inserts: [Insert] = []
     /// The most memory kept for later replies. After a longer reply the excess is freed.
     private static let keptBytesMax = 256 * 1024
 
-    /// A value that is sent behind the first `at` bytes of what was written. What it is only its owner
-    /// knows.
+    /// A value to send after the first `at` written bytes. It is opaque to the writer.
     public struct Insert {
         public fileprivate(set) var at: Int
         public let value: AnyObject
@@ -32,7 +31,7 @@ public struct RESPWriter: ~Copyable {
 
     deinit { unsafe base.deallocate() }
 
-    /// What has been written; good until the next write.
+    /// The written bytes. Valid until the next write.
     public var written: UnsafeRawBufferPointer {
         unsafe UnsafeRawBufferPointer(start: base, count: count)
     }
@@ -52,13 +51,13 @@ public struct RESPWriter: ~Copyable {
         if !inserts.isEmpty { inserts.removeAll { $0.at > count } }
     }
 
-    /// Puts a value behind what was written. Something of the same reply has to stand before it, or
-    /// `rewind` would not know whose it is.
+    /// Appends a value by reference. Part of the same reply must be written first, so that `rewind`
+    /// can tell which reply the value belongs to.
     public mutating func insert(_ value: AnyObject, _ range: Range<Int>) {
         inserts.append(Insert(at: count, value: value, range: range))
     }
 
-    /// Forgets what follows the first `count` bytes, and answers with the values among it.
+    /// Rewinds to `count` bytes and returns the inserts that this removes.
     public mutating func takeInserts(after count: Int) -> [Insert] {
         let taken = inserts.filter { $0.at > count }
         rewind(to: count)
@@ -99,7 +98,7 @@ public struct RESPWriter: ~Copyable {
         endLine()
     }
 
-    /// An error whose text is put together; `endLine` ends it.
+    /// Begins an error that is written in parts. `endLine` ends it.
     public mutating func begin(error text: StaticString) {
         unsafe reserve(1)[0] = UInt8(ascii: "-")
         add(text)
@@ -122,8 +121,7 @@ public struct RESPWriter: ~Copyable {
 
     public mutating func add(byte: UInt8) { unsafe reserve(1)[0] = byte }
 
-    /// A part of a line that a client sent: what would end the line, or is nothing to look at, is
-    /// shown as a space.
+    /// Adds a byte from a client to the line. CR, LF and NUL are replaced by a space.
     public mutating func addPrintable(_ byte: UInt8) {
         add(byte: byte == 0x0D || byte == 0x0A || byte == 0 ? 0x20 : byte)
     }
@@ -231,7 +229,7 @@ public struct RESPWriter: ~Copyable {
         }
     }
 
-    /// Text of a kind: `txt` or `mkd`.
+    /// A verbatim string. `kind` is `txt` or `mkd`.
     public mutating func verbatim(_ kind: StaticString, _ text: String) {
         guard version == 3 else { return bulk(text) }
         head(UInt8(ascii: "="), Int64(text.utf8.count + 4))
@@ -241,9 +239,9 @@ public struct RESPWriter: ~Copyable {
         endLine()
     }
 
-    // MARK: Heads that are known last
+    // MARK: Headers inserted after their content
 
-    /// Makes what was written from `start` on an array of `count` values.
+    /// Inserts the header of an array of `count` values at `start`.
     public mutating func insertArrayHead(_ count: Int, at start: Int) {
         let before = self.count
         array(count)
@@ -257,7 +255,7 @@ public struct RESPWriter: ~Copyable {
         moveTail(from: before, to: start)
     }
 
-    /// Makes what was written from `start` on the answer to SCAN.
+    /// Inserts the header of a SCAN reply at `start`.
     public mutating func insertScanHead(cursor: UInt64, _ count: Int, at start: Int) {
         let before = self.count
         array(2)
@@ -270,7 +268,7 @@ public struct RESPWriter: ~Copyable {
         moveTail(from: before, to: start)
     }
 
-    /// The bytes from `before` on, a few dozen, go to `start`.
+    /// Moves the bytes from `before` on, a few dozen, to `start`.
     private mutating func moveTail(from before: Int, to start: Int) {
         let size = count - before
         guard before > start, size <= 128 else { return }
@@ -303,11 +301,11 @@ public struct RESPWriter: ~Copyable {
         count = unsafe before + Self.writeHead(mark, UInt64(number), to: reserve(Self.headBytesMax))
     }
 
-    /// A mark, the digits of a number and the end of the line; and room for what is written together
+    /// Room for the type byte, the digits and CRLF, plus the extra bytes that are stored together
     /// with the last digit.
     private static let headBytesMax = 32
 
-    /// Writes a head and answers how long it is.
+    /// Writes a header and returns its length.
     @inline(__always)
     private static func writeHead(
         _ mark: UInt8, _ number: UInt64, to room: UnsafeMutablePointer<UInt8>

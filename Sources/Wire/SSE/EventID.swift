@@ -1,9 +1,9 @@
-/// What stands in an event's `id:`: where it came from, and how far each shard's changes had been
-/// told when it was sent.
+/// The content of an event's `id:` field: the event's origin, and how far each shard's changes had
+/// been delivered when it was sent.
 ///
-/// `origin` names the node and its epoch, sixteen hexadecimal digits; behind it a position for
-/// each shard that the stream listens to: `5f2a91c0a1b2c3d4-0.1a4_1.3f`. Clients take it as opaque.
-/// A node that finds another origin than its own knows that it can't replay.
+/// `origin` names the node and its epoch in sixteen hexadecimal digits. A position follows for each
+/// shard that the stream subscribes to: `5f2a91c0a1b2c3d4-0.1a4_1.3f`. Clients treat the id as
+/// opaque. A node can't replay from an id with a different origin.
 public enum EventID {
     public struct Position: Equatable, Sendable, BitwiseCopyable {
         public var shard: Int
@@ -39,7 +39,7 @@ public enum EventID {
         writer.writeHex(origin, digits: 16)
     }
 
-    /// Adds one position behind the origin or another position.
+    /// Appends one position after the origin or the previous position.
     @inlinable
     public static func write(
         _ shard: Int, _ seq: UInt64, isFirst: Bool, into writer: inout ByteWriter
@@ -50,7 +50,7 @@ public enum EventID {
         writer.write(hex: seq)
     }
 
-    /// Understands an id as `write` writes it; nil for anything else.
+    /// Parses an id in the format of `write`; nil for anything else.
     public static func parse(_ text: RawSpan) -> Parsed? {
         guard text.byteCount > originDigits, let origin = hex(text, 0..<originDigits) else {
             return nil

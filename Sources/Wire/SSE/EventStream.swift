@@ -1,17 +1,17 @@
 /// The pieces of a Server-Sent Events stream (WHATWG HTML 9.2), as bytes.
 ///
-/// A message is a few lines and an empty one. Data here is one line: JSON needs its line breaks
-/// nowhere, so `flatten` turns the raw ones, which JSON allows between its tokens only, into spaces.
+/// A message is a few lines followed by an empty line. Our data is always one line. JSON allows raw
+/// line breaks only between tokens, so `flatten` can replace them with spaces.
 public enum EventStream {
     public static let contentType: StaticString = "text/event-stream"
 
-    /// Comments keep proxies from ending a quiet stream. No empty line follows: some clients take what
-    /// it ends for a message, also where that has no data.
+    /// A comment line keeps proxies from closing a quiet stream. No empty line follows, because
+    /// some clients would deliver a message even without data.
     public static let heartbeat: StaticString = ":\n"
 
-    /// What `data: `, and the end of the message, take beside the data.
+    /// The length of `data: ` and the message's terminator.
     public static let dataOverhead = 6 + 2
-    /// What `id: ` and its line end take beside the id.
+    /// The length of `id: ` and its line end.
     public static let idOverhead = 4 + 1
 
     @inlinable
@@ -21,8 +21,7 @@ public enum EventStream {
         writer.write("\n\n")
     }
 
-    /// A message for the program rather than for its user: browsers deliver it under its own name,
-    /// and only if it has data.
+    /// Writes a control event. Browsers deliver it under its own name, and only if it has data.
     public static func control(
         _ name: StaticString, _ data: StaticString, into writer: inout ByteWriter
     ) {
@@ -43,15 +42,14 @@ public enum EventStream {
     /// The most bytes `lagged` writes.
     public static let laggedBytesMax = 64
 
-    /// When to come back after the stream has ended. It belongs to the message that follows.
+    /// Writes the client's reconnection delay. The field is part of the next message.
     public static func retry(_ milliseconds: UInt64, into writer: inout ByteWriter) {
         writer.write("retry: ")
         writer.write(decimal: milliseconds)
         writer.write("\n")
     }
 
-    /// Makes JSON one line: a raw line break can only stand between two tokens, where a space is as
-    /// good.
+    /// Replaces line breaks in JSON with spaces. A raw line break can only occur between tokens.
     public static func flatten(_ text: UnsafeMutableRawBufferPointer) {
         let bytes = unsafe UnsafeRawBufferPointer(text).bytes
         var at = 0

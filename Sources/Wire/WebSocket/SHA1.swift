@@ -1,8 +1,8 @@
 /// SHA-1 (RFC 3174), which the WebSocket handshake asks for and nothing else here may use.
 ///
-/// It protects nothing: RFC 6455 4.2.2 has it show that the answer comes from a WebSocket server
-/// and not from a cache. That is why sixty lines of our own stand here instead of an import of
-/// OpenSSL, which would tie every codec and its fuzz targets to a library that is good for secrets.
+/// It provides no security. RFC 6455 4.2.2 uses it to show that the reply comes from a WebSocket
+/// server and not from a cache. So we implement it in sixty lines, and the codecs and their fuzz
+/// targets need not depend on OpenSSL.
 enum SHA1 {
     static func digest(of message: RawSpan) -> InlineArray<20, UInt8> {
         var state: InlineArray<5, UInt32> = [
@@ -37,8 +37,8 @@ enum SHA1 {
         return digest
     }
 
-    /// One block. Only the last sixteen words of the schedule are ever looked back at, so it is
-    /// made in place.
+    /// Hashes one block. Only the last sixteen words of the schedule are needed, so the schedule is
+    /// computed in place.
     private static func absorb(
         _ words: inout InlineArray<16, UInt32>, into state: inout InlineArray<5, UInt32>
     ) {

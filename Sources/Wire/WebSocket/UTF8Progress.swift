@@ -1,11 +1,10 @@
 /// Whether bytes that arrive in pieces are UTF-8 so far, by the table of RFC 3629 §4.
 ///
-/// RFC 6455 8.1 has a text message fail when it is found not to be UTF-8, and a message can come
-/// in any number of frames and a frame in any number of pieces, cut within a character. So what is
-/// carried from piece to piece is how many bytes the open character still needs and what the next
-/// of them may be; the answer is no at the very byte that no character could have there.
+/// RFC 6455 8.1 requires that a text message fails if it is not UTF-8. Frames and reads can split a
+/// message in the middle of a character. So the state holds how many bytes the current character
+/// still needs, and the allowed range of the next byte. The check fails at the first invalid byte.
 public struct UTF8Progress: Equatable, Sendable, BitwiseCopyable {
-    /// Bytes that the open character lacks.
+    /// Bytes that the current character still needs.
     private var missing: UInt8 = 0
     private var low: UInt8 = 0x80
     private var high: UInt8 = 0xBF
@@ -39,8 +38,8 @@ public struct UTF8Progress: Equatable, Sendable, BitwiseCopyable {
         return true
     }
 
-    /// The first byte of a character that is not ASCII. The byte after it has narrower bounds where
-    /// wider ones would allow overlong forms, surrogates or what lies above U+10FFFF.
+    /// Handles the first byte of a non-ASCII character. Narrows the range of the next byte to
+    /// exclude overlong forms, surrogates and code points above U+10FFFF.
     private mutating func begin(_ byte: UInt8) -> Bool {
         switch byte {
         case 0xC2...0xDF: missing = 1

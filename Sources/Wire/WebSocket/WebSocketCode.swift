@@ -8,18 +8,18 @@ public struct WebSocketCode: Equatable, Hashable, Sendable, BitwiseCopyable {
     /// The server goes down, or a page is left.
     public static var goingAway: WebSocketCode { WebSocketCode(rawValue: 1001) }
     public static var protocolError: WebSocketCode { WebSocketCode(rawValue: 1002) }
-    /// Data of a kind that is not taken here, as bytes where text is spoken.
+    /// An unsupported type of data, such as binary where text is expected.
     public static var unsupportedData: WebSocketCode { WebSocketCode(rawValue: 1003) }
     public static var invalidText: WebSocketCode { WebSocketCode(rawValue: 1007) }
-    /// Such as a token that has ended.
+    /// For example, the token is no longer valid.
     public static var policyViolation: WebSocketCode { WebSocketCode(rawValue: 1008) }
     public static var tooLarge: WebSocketCode { WebSocketCode(rawValue: 1009) }
     public static var internalError: WebSocketCode { WebSocketCode(rawValue: 1011) }
     public static var tryAgainLater: WebSocketCode { WebSocketCode(rawValue: 1013) }
 
-    /// Whether a Close frame may carry it. 1004 means nothing, 1005, 1006 and 1015 are how a
-    /// program tells itself that no code came, and 1016 up to 2999 are kept for later versions.
-    /// 1012 to 1014 are IANA's additions.
+    /// Whether a Close frame may carry this code. 1004 is undefined. 1005, 1006 and 1015 report
+    /// locally that no code arrived. 1016 to 2999 are reserved for later versions. 1012 to 1014 are
+    /// IANA's additions.
     public var mayBeSent: Bool {
         switch rawValue {
         case 1000...1003, 1007...1014, 3000...4999: true
@@ -28,8 +28,8 @@ public struct WebSocketCode: Equatable, Hashable, Sendable, BitwiseCopyable {
     }
 }
 
-/// What a client can do wrong, each with its close code and reason. After any of them nobody can
-/// say where the next frame begins, so the connection is closed.
+/// A client's protocol errors, each with its close code and reason. Each one closes the connection,
+/// because the start of the next frame is unknown.
 public enum WebSocketViolation: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     case reservedBit
     case unknownOpcode

@@ -1,27 +1,27 @@
-/// How far a connection has come towards its end (RFC 6455 7), and whether its peer still lives.
+/// Tracks the closing handshake (RFC 6455 7) and whether the peer is still alive.
 ///
-/// Each side says Close once. The receiver answers with the same code; when both have spoken the
-/// server ends the connection. What a client sends after its Close is not looked at.
+/// Each side sends Close once, and the receiver replies with the same code. Then the server closes
+/// the connection. Anything a client sends after its Close is ignored.
 public struct WebSocketEnding: Equatable, Sendable, BitwiseCopyable {
     public enum Stage: UInt8, Sendable, BitwiseCopyable {
         case open
-        /// We have said Close; messages of the client's may still be on their way.
+        /// We have sent Close. Messages from the client may still be in flight.
         case waiting
-        /// Both have: the connection is ended.
+        /// Both sides have sent Close, and the connection ends.
         case over
     }
 
-    /// What is to be done about a Close that came.
+    /// How to respond to a received Close.
     public enum Answer: Equatable, Sendable {
-        /// Send one with this code (none: an empty one), then end the connection.
+        /// Send a Close with this code (nil: an empty Close), then end the connection.
         case echo(WebSocketCode?)
-        /// It answers ours: end the connection.
+        /// The peer has replied to our Close: end the connection.
         case end
-        /// All is said already.
+        /// The closing handshake is already complete.
         case nothing
     }
 
-    /// Pings that may stay without any answer; with the next one due the peer is taken for dead.
+    /// After this many unanswered pings, the peer counts as dead when the next ping is due.
     public static let unansweredMax: UInt8 = 2
 
     public private(set) var stage = Stage.open
@@ -29,7 +29,7 @@ public struct WebSocketEnding: Equatable, Sendable, BitwiseCopyable {
 
     public init() {}
 
-    /// We want to end. False: a Close was said before, by whomever.
+    /// Starts the closing handshake. Returns false if either side has already sent Close.
     public mutating func begin() -> Bool {
         guard stage == .open else { return false }
         stage = .waiting
@@ -48,7 +48,7 @@ public struct WebSocketEnding: Equatable, Sendable, BitwiseCopyable {
         }
     }
 
-    /// Anything came from the peer, so it lives.
+    /// Records that the peer sent something and so is alive.
     public mutating func noteActivity() { unanswered = 0 }
 
     /// A heartbeat is due. True: send a ping; false: the last ones were not answered.

@@ -12,7 +12,7 @@ public enum WebSocketFrame {
 
     /// Two bytes, and a length of up to eight.
     public static let headBytesMax = 10
-    /// What a Close frame can say besides its code.
+    /// The longest reason in a Close frame.
     public static let reasonBytesMax = WebSocketReader.controlBytesMax - 2
     /// The longest control frame.
     public static let controlFrameBytesMax = 2 + WebSocketReader.controlBytesMax
@@ -22,7 +22,7 @@ public enum WebSocketFrame {
         payloadCount < 126 ? 2 : payloadCount < 65536 ? 4 : 10
     }
 
-    /// The head of a frame that is its message's only one; `count` bytes of payload follow.
+    /// The frame header of an unfragmented message. `count` bytes of payload follow.
     public static func head(_ kind: Kind, _ count: Int, into writer: inout ByteWriter) {
         writer.write(byte: 0x80 | kind.rawValue)
         if count < 126 {
@@ -39,7 +39,7 @@ public enum WebSocketFrame {
         }
     }
 
-    /// A control frame with the payload of the one it answers.
+    /// A control frame that echoes the payload of a received one.
     public static func control(
         _ kind: Kind, _ payload: UnsafeRawBufferPointer, into writer: inout ByteWriter
     ) {
@@ -48,7 +48,7 @@ public enum WebSocketFrame {
         unsafe writer.write(payload)
     }
 
-    /// A Close frame; without a code it is empty, as one that answers an empty one has to be.
+    /// A Close frame. Without a code it is empty, as the reply to an empty Close must be.
     public static func close(
         _ code: WebSocketCode?, _ reason: StaticString = "", into writer: inout ByteWriter
     ) {

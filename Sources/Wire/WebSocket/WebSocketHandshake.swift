@@ -1,11 +1,11 @@
 import Invariant
 
-/// Whether a request is the opening of a WebSocket connection (RFC 6455 4.2), and the answer to it.
+/// Validates the opening handshake of a WebSocket connection (RFC 6455 4.2) and writes the reply.
 public enum WebSocketHandshake {
     public enum Verdict: Equatable, Sendable, BitwiseCopyable {
         /// An ordinary request: it doesn't ask for this protocol.
         case none
-        /// Say 101; the key is what the answer is made of.
+        /// Reply with 101. The accept value is computed from `key`.
         case open(key: ByteRange)
         case refused(WebSocketRefusal)
     }
@@ -16,13 +16,13 @@ public enum WebSocketHandshake {
     /// The longest answer besides its `Date`.
     public static let acceptBytesMax = 192
 
-    /// `head` was parsed from `bytes`. Extensions and subprotocols that are offered are declined by
-    /// not being named in the answer, as RFC 6455 9.1 and 4.2.2 have it.
+    /// `head` was parsed from `bytes`. The reply declines all offered extensions and subprotocols
+    /// by omitting them (RFC 6455 9.1 and 4.2.2).
     public static func judge(_ head: HTTPRequestHead, _ bytes: RawSpan) -> Verdict {
         guard head.isUpgrade, namesProtocol(head, bytes) else { return .none }
         // RFC 6455 4.1: an opening is a GET. RFC 9110 7.8 lets any server disregard an upgrade.
         guard head.method == .get else { return .none }
-        // Where the frames begin would be for each of two readers to guess.
+        // With a body, two parsers could disagree on where the frames begin.
         if head.body != .none, head.body != .length(0) { return .refused(.hasBody) }
         guard let version = head.range(.secWebSocketVersion),
             bytes.slice(version).equals(self.version)
@@ -33,7 +33,7 @@ public enum WebSocketHandshake {
         return .open(key: key)
     }
 
-    /// The fields that make a 101 of it, after the status line and before the end of the head.
+    /// Writes the fields of the 101 reply, between the status line and the end of the head.
     public static func writeAccept(key: RawSpan, into writer: inout ByteWriter) {
         HTTPReplyHead.field("Upgrade", "websocket", into: &writer)
         HTTPReplyHead.field("Connection", "Upgrade", into: &writer)
@@ -58,8 +58,8 @@ public enum WebSocketHandshake {
 
     private static var keyCount: Int { 24 }
 
-    /// Sixteen bytes in base64: 22 characters and two signs of padding. The last character has
-    /// four bits that mean nothing; not every client has them zero, so they are not looked at.
+    /// A key is sixteen bytes in base64: 22 characters and two `=`. The four unused bits of the
+    /// last character are ignored, because not every client sets them to zero.
     private static func isKey(_ key: RawSpan) -> Bool {
         guard key.byteCount == keyCount, key.byte(22) == 0x3D, key.byte(23) == 0x3D else {
             return false
@@ -87,14 +87,14 @@ public enum WebSocketHandshake {
     }
 }
 
-/// Why an opening is refused. The connection goes on as HTTP, except after a body.
+/// Why a handshake is refused. The connection continues as HTTP, unless the request has a body.
 public enum WebSocketRefusal: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     case otherVersion
     case badKey
     case hasBody
 
     public var status: HTTPStatus {
-        // RFC 6455 4.4: 426, and the versions that are spoken.
+        // RFC 6455 4.4: reply with 426 and the supported versions.
         self == .otherVersion ? .upgradeRequired : .badRequest
     }
 

@@ -1,12 +1,12 @@
-/// The mask that a client lays over its payloads (RFC 6455 5.3).
+/// The mask that a client applies to its payloads (RFC 6455 5.3).
 public struct WebSocketMask: Equatable, Sendable, BitwiseCopyable {
     /// The four bytes as they are in memory.
     private var key: UInt32
 
     public init(key: UInt32) { self.key = key }
 
-    /// Takes the mask off `count` bytes where they lie, eight at a time, and leaves it turned so
-    /// that the payload's next bytes go on with it.
+    /// Unmasks `count` bytes in place, eight at a time. Then rotates the key for the next bytes of
+    /// the payload.
     public mutating func remove(from start: UnsafeMutableRawPointer, count: Int) {
         let wide = UInt64(key) << 32 | UInt64(key)
         var at = 0

@@ -1,14 +1,14 @@
 /// What the next bytes of a WebSocket connection turn out to be.
 public enum WebSocketStep: Equatable, Sendable, BitwiseCopyable {
-    /// Read again with these bytes and more behind them: at most `WebSocketReader.unreadBytesMax`
-    /// have to be kept.
+    /// Keep these bytes and read again when more have arrived. At most
+    /// `WebSocketReader.unreadBytesMax` bytes must be kept.
     case needMore
-    /// A part of a message, unmasked where it lies.
+    /// A part of a message, unmasked in place.
     case part(WebSocketPart)
-    /// A control frame with its payload, unmasked where it lies.
+    /// A control frame with its payload, unmasked in place.
     case ping(payload: ByteRange, consumed: Int)
     case pong(payload: ByteRange, consumed: Int)
-    /// No code came where it is nil (RFC 6455 7.1.5).
+    /// The code is nil if the frame had none (RFC 6455 7.1.5).
     case close(WebSocketCode?, reason: ByteRange, consumed: Int)
     case violation(WebSocketViolation)
 }
@@ -16,35 +16,35 @@ public enum WebSocketStep: Equatable, Sendable, BitwiseCopyable {
 /// Some bytes of a data message, perhaps none: an empty message has one part.
 public struct WebSocketPart: Equatable, Sendable, BitwiseCopyable {
     public var payload: ByteRange
-    /// The bytes that are used up, the payload's among them.
+    /// The number of input bytes consumed, including the payload.
     public var consumed: Int
     public var isText: Bool
-    /// The first, the last part of its message; both where it came in one piece.
+    /// Whether this is the first or the last part of its message. An only part is both.
     public var isFirst: Bool
     public var isLast: Bool
 }
 
-/// Takes the framing off what a client sends (RFC 6455 5), where it lies in the buffer.
+/// Decodes a client's frames (RFC 6455 5) in place.
 ///
-/// The head of a frame and a control frame are short, so they are read again from their first byte
-/// until all of them is there. A data frame can be longer than any buffer: its payload is given
-/// out as it comes, and what is left of it is all that is remembered. So an idle connection keeps
-/// thirty bytes and no buffer. What is wrong is said at the first byte that shows it.
+/// Frame headers and control frames are short, so they are parsed again from their start until they
+/// are complete. A data frame can be longer than any buffer. Its payload is returned as it arrives,
+/// and the reader only tracks how much remains. So an idle connection keeps thirty bytes and no
+/// buffer. A violation is reported at the first invalid byte.
 public struct WebSocketReader: Sendable, BitwiseCopyable {
     /// A control frame's payload (RFC 6455 5.5).
     public static let controlBytesMax = 125
     /// Two bytes, a length of up to eight, a mask of four.
     public static let headBytesMax = 14
-    /// The most that has to be kept of bytes that were not enough.
+    /// The most bytes that the caller must keep after `needMore`.
     public static let unreadBytesMax = 2 + 4 + controlBytesMax
     /// A part is at most this long, so that no call takes long.
     public static let partBytesMax = 64 * 1024
 
     private enum Message: UInt8 { case none, text, bytes }
 
-    /// What the present frame of data still has to bring.
+    /// The remaining payload bytes of the current data frame.
     private var frameBytes: UInt64 = 0
-    /// What the present message has brought, with the whole of its present frame.
+    /// The length of the current message so far, including all of its current frame.
     private var messageBytes: UInt64 = 0
     private var mask = WebSocketMask(key: 0)
     private var text = UTF8Progress()
@@ -58,8 +58,8 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
     /// Whether a message has begun and not ended.
     public var isInMessage: Bool { message != .none }
 
-    /// Reads the next thing in `bytes`, which begin where the last step ended. The mask is taken off
-    /// in place, so a part is read once; what `needMore` asks to be kept has not been touched.
+    /// Reads the next step from `bytes`, which begin where the last step ended. Unmasking is in
+    /// place, so a part must be read only once. After `needMore` the bytes are unchanged.
     public mutating func read(
         _ bytes: UnsafeMutableRawBufferPointer, messageBytesMax: Int
     ) -> WebSocketStep {
@@ -94,7 +94,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         guard bytes.count >= 2 + lengthCount else { return .needMore }
         let length = unsafe lengthCount == 0 ? UInt64(short) : number(bytes, lengthCount)
         let before = opcode == 0 ? messageBytes : 0
-        // The bound is held against what is announced, before any of it comes.
+        // Checks the announced length against the limit before the payload arrives.
         if length > UInt64(messageBytesMax) || before > UInt64(messageBytesMax) - length {
             return .violation(.tooLarge)
         }
@@ -121,7 +121,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         isFirstPart = true
     }
 
-    /// Gives out what is here of the present frame's payload, from `start` on.
+    /// Returns the available payload of the current frame, from `start` on.
     private mutating func part(
         _ bytes: UnsafeMutableRawBufferPointer, from start: Int
     ) -> WebSocketStep {
@@ -183,7 +183,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
 
     // MARK: Lengths
 
-    /// What is wrong with a length of `count` bytes, as far as those that are here show it.
+    /// Validates an extended length field of `count` bytes, as far as it has arrived.
     private func longLengthFault(
         _ bytes: UnsafeMutableRawBufferPointer, _ count: Int
     ) -> WebSocketViolation? {

@@ -1,13 +1,13 @@
 import Keyspace
 import Wire
 
-/// How far a command has come that goes through the members of collections. There may be millions of
-/// members, so the command can pause after any of them. It continues as long as the collections are
-/// unchanged.
+/// The progress of a command that iterates over the members of collections. There may be millions
+/// of members, so the command can pause after any of them. It continues as long as the collections
+/// are unchanged.
 struct MembersWalk {
-    /// How many members it may still look at before the next pause.
+    /// How many members the command may still visit before the next pause.
     var steps = Int.max
-    /// There are such pauses: the command runs in several steps.
+    /// The command runs in several steps, with pauses between them.
     var isSliced = false
     var hasBegun = false
     /// The result is complete in `RESPState.members`. It is still to be stored, or written as the reply.
@@ -23,11 +23,11 @@ struct MembersWalk {
     var isChanging = false
     /// COPY and RENAME: how far a list is copied.
     var cursor = ListCursor(place: 0, index: 0)
-    /// Which of several collections it goes through, and how many of its members it has passed.
+    /// The index of the current collection, and how many of its members have been visited.
     private var source = 0
     private var passed = 0
 
-    /// Hands over the next members of a range of ranks. True: these were the last.
+    /// Passes the next members in a range of ranks to `body`. True: these were the last.
     mutating func next(
         _ ranks: Range<Int>, of members: Members, isReversed: Bool = false,
         _ body: (Member) -> Void
@@ -65,7 +65,7 @@ struct MembersWalk {
 }
 
 extension Shard {
-    /// Runs a command about all members of its collections in one step.
+    /// Runs the whole command in one step, without pauses.
     mutating func walkMembers(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
@@ -138,7 +138,7 @@ extension CommandFacts {
         }
     }
 
-    /// Whether it may change its key several times when it runs in slices.
+    /// Whether the command may change its key several times when it runs in slices.
     var changesInSlices: Bool {
         switch command {
         case .zremrangebyrank, .zremrangebyscore, .zremrangebylex, .copy, .rename, .renamenx,

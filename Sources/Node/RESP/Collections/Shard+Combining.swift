@@ -4,7 +4,8 @@ import Wire
 
 /// Unions, intersections and differences of sets and sorted sets.
 extension Shard {
-    /// A collection that is only read: on this shard, or lent by another for the time of the command.
+    /// Looks up a source collection for reading. It is on this shard, or another shard has lent a
+    /// copy for this command.
     mutating func lookSource(
         _ key: UnsafeRawBufferPointer, _ kind: ValueKind, _ context: RESPContext,
         into out: inout RESPWriter
@@ -22,8 +23,8 @@ extension Shard {
         return unsafe Members(value.bytes)
     }
 
-    /// The places of a command's keys, each key once: a set that is named again changes neither a
-    /// union nor an intersection. The first key of a difference is not compared with the others.
+    /// The positions of a command's keys, each key once: a set that is named again changes neither
+    /// a union nor an intersection. The first key of a difference is not compared with the others.
     private func distinctKeys(
         _ words: RESPWords, _ keys: Range<Int>, isDifference: Bool = false
     ) -> [Int] {
@@ -34,7 +35,7 @@ extension Shard {
         }
     }
 
-    /// The collections of many keys, in their order; nil when the error has been written.
+    /// Looks up the collections of the keys, in order. nil: the error has been written.
     private mutating func sources(
         _ words: RESPWords, _ keys: [Int], _ kind: ValueKind, _ context: RESPContext,
         into out: inout RESPWriter
@@ -62,8 +63,8 @@ extension Shard {
         return record?.kind == .set
     }
 
-    /// Stores what was put together in `resp.members`, and answers how many members there are. Without any
-    /// the key is deleted. False: there are more to store.
+    /// Stores the result from `resp.members` and replies with its member count. An empty result
+    /// deletes the key. False: more members remain to be stored.
     mutating func storeMembers(
         _ walk: inout MembersWalk, _ key: UnsafeRawBufferPointer, _ context: RESPContext,
         _ event: KeyEvent, into out: inout RESPWriter
@@ -95,11 +96,11 @@ extension Shard {
 
     // MARK: Sets
 
-    /// A union of more sets is put together first: to look for each member in all sets before its own
-    /// would take the square of their number.
+    /// A union of more sets is built in a buffer first. Searching all earlier sets for each member
+    /// would be quadratic in the number of sets.
     private static var searchedSetsMax: Int { 8 }
 
-    /// Puts the union of sets together in `resp.members`. False: there are more members.
+    /// Builds the union of the sets in `resp.members`. False: there are more members.
     private mutating func unite(_ walk: inout MembersWalk, _ sets: [Members]) -> Bool {
         let resp = unsafe resp
         return walk.next(of: sets) { unsafe resp.pointee.members.put($1.name) }
@@ -169,7 +170,7 @@ extension Shard {
         return unsafe storeMembers(&walk, words[1], context, event, into: &out)
     }
 
-    /// Hands over each member of the result once. False: there are more.
+    /// Passes each member of the result to `body` once. False: there are more.
     private mutating func combine(
         _ walk: inout MembersWalk, _ command: RESPCommand, _ sets: [Members],
         _ body: (UnsafeRawBufferPointer) -> Void
@@ -191,7 +192,7 @@ extension Shard {
                 unsafe body(member.name)
             }
         default:
-            // A member of several sets is one of the first that has it.
+            // A member of several sets is emitted only for the first set that has it.
             return walk.next(of: sets) { place, member in
                 for other in sets[..<place] where unsafe other.contains(member.name) { return }
                 unsafe body(member.name)
@@ -215,8 +216,8 @@ extension Shard {
         return true
     }
 
-    /// The collections whose common members are counted, and up to which number; nil when the error has
-    /// been written.
+    /// The collections whose common members are counted, and the limit of the count; nil when the
+    /// error has been written.
     private mutating func intersected(
         _ words: RESPWords, _ kind: ValueKind, _ context: RESPContext, into out: inout RESPWriter
     ) -> (sets: [Members], limit: Int)? {

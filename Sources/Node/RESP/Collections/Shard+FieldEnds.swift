@@ -5,10 +5,10 @@ import Wire
 /// Fields of a hash with a time to live of their own: HEXPIRE, HTTL, HPERSIST and their like, with the
 /// replies of Redis 7.4.
 extension Shard {
-    /// The latest end that Redis takes, in the year 4199.
+    /// The latest expiry that Redis accepts, in the year 4199.
     private static var fieldEndMsMax: Int64 { 1 << 46 - 1 }
 
-    /// What these commands answer for a field, if not a time.
+    /// The status codes that these commands return for a field instead of a time.
     private enum FieldReply: Int {
         case missing = -2
         case endless, unchanged, changed, deleted
@@ -26,8 +26,9 @@ extension Shard {
         return record
     }
 
-    /// Removes the expired fields that a command could meet. Where millions have expired, a command about
-    /// a few does not wait for all; one about all has become a long command, and has waited already.
+    /// Removes the expired fields that a command could access. If millions have expired, a command
+    /// on a few fields does not wait for all removals. A command on all fields runs as a long
+    /// command, and has already waited for them.
     @inline(never)
     mutating func expireFields(before facts: CommandFacts, _ words: RESPWords, _ table: TableNumber)
     {
@@ -111,7 +112,7 @@ extension Shard {
         }
     }
 
-    /// The places of the fields in `FIELDS numfields field…`. nil: the error has been written.
+    /// The positions of the fields in `FIELDS numfields field…`. nil: the error has been written.
     private static func fieldPlaces(
         _ words: RESPWords, from place: Int,
         badCount: StaticString = "ERR Number of fields must be a positive integer",
@@ -132,14 +133,15 @@ extension Shard {
         return (place + 2)..<words.count
     }
 
-    /// Gives an end to the fields that `decide` chooses by their old end. Without one it deletes them.
+    /// Sets the expiry of the fields that `decide` selects by their old expiry. If `endMs` is nil,
+    /// deletes them.
     private mutating func changeEnds(
         _ fields: Members, _ words: RESPWords, _ places: Range<Int>, _ context: RESPContext,
         to endMs: Int64?, into out: inout RESPWriter, _ decide: (Int64) -> FieldReply
     ) {
         guard unsafe mayOverwrite(words[1], context) else { return out.error(Self.noPermission) }
         var chosen: [Member] = []
-        // A field that is named again has its new end already.
+        // A field that is named twice already has its new expiry.
         var addresses = Set<Int>()
         var bytes = 0
         let replies = places.map { place -> FieldReply in

@@ -141,7 +141,7 @@ extension Shard {
         if isStored { out.integer(sum) }
     }
 
-    /// Gives a field another value. It keeps its end.
+    /// Sets a field's value. The field keeps its expiry.
     private mutating func setField(
         _ words: RESPWords, _ value: UnsafeRawBufferPointer, over old: Member?,
         _ context: RESPContext,

@@ -2,11 +2,11 @@ import Keyspace
 import Machine
 import Wire
 
-/// Commands about several collections that lie on different shards. Their transaction holds all of the
-/// keys, so what one shard lends another is what is there until the end.
+/// Commands on collections that are on different shards. One shard lends another a copy of a
+/// record. The transaction locks all keys, so the copy stays current until the transaction ends.
 extension Shard {
-    /// Unions, intersections and the like: the sources come as blocks to the shard of the first key,
-    /// which carries the whole command out.
+    /// Unions, intersections and the like: the sources are sent as blocks to the shard of the first
+    /// key, which runs the whole command.
     mutating func sendLending(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
@@ -41,7 +41,7 @@ extension Shard {
             if let refusal = unsafe firstError(transaction) {
                 return unsafe answered(transaction, number, refusal)
             }
-            // The command, behind how many words it has, and before what is lent.
+            // The layout: the command's word count, the command, and then the lent records.
             var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
             for place in 0..<words.count { unsafe all.append(Array(words[place])) }
             for part in unsafe transaction.pointee.parts {
@@ -63,7 +63,7 @@ extension Shard {
         }
     }
 
-    /// Lends the collections of some keys, each as a block; an empty one where there is none.
+    /// Replies with the record of each key as a block, or with null for a missing key.
     mutating func lend(_ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter) {
         let start = out.count
         out.array(words.count - 1)
@@ -79,7 +79,7 @@ extension Shard {
         }
     }
 
-    /// Carries out a command whose sources come with it.
+    /// Runs a command that arrives together with its lent source records.
     mutating func executeWithLent(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
@@ -100,8 +100,8 @@ extension Shard {
 
     // MARK: One key after another
 
-    /// LMPOP and ZMPOP: each key's shard is asked until one has something to give. The blocking forms
-    /// likewise, as long as there is something.
+    /// LMPOP and ZMPOP: asks the shard of each key in turn until one returns elements. The blocking
+    /// forms do the same as long as a key has elements.
     mutating func sendInTurn(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
@@ -121,7 +121,7 @@ extension Shard {
         let place = next ?? first
         var one = [unsafe Array(words[0])]
         if facts.countAt > 0 {
-            // What stands before the keys, one key, and what follows them.
+            // Build the command for one key, with the same arguments before and after the keys.
             for word in 1..<Int(facts.countAt) { unsafe one.append(Array(words[word])) }
             one.append(Array("1".utf8))
             unsafe one.append(Array(words[place]))
@@ -170,7 +170,7 @@ extension Shard {
             return false
         case 1:
             let replies = unsafe transaction.pointee.parts.map(\.reply)
-            // Where there is no source, Redis does not look at the target.
+            // If the source does not exist, Redis does not check the target.
             if replies[0] == none { return unsafe answered(transaction, number, none) }
             if let refusal = unsafe firstError(transaction) {
                 return unsafe answered(transaction, number, refusal)

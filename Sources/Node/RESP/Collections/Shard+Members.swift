@@ -8,7 +8,8 @@ extension Shard {
 
     // MARK: Finding
 
-    /// The key's collection, an empty one where there is none; nil when the error has been written.
+    /// The key's collection, or an empty one if the key does not exist. nil: the error has been
+    /// written.
     @inline(__always)
     mutating func lookMembers(
         _ key: UnsafeRawBufferPointer, _ kind: ValueKind, _ context: RESPContext,
@@ -28,7 +29,7 @@ extension Shard {
 
     // MARK: Changing
 
-    /// Room for changes that name all words from a place on. They are not in the arena.
+    /// A buffer outside the arena, large enough for edits with all words from position `first` on.
     @unsafe
     mutating func editsRoom(_ words: RESPWords, from first: Int) -> UnsafeMutableRawBufferPointer {
         var bytes = 0
@@ -44,8 +45,8 @@ extension Shard {
         return unsafe resp.pointee.value.take(bytes)
     }
 
-    /// The reply to a command that changes nothing. A client that may not change the key learns nothing
-    /// of its members by it.
+    /// The reply to a command that changes nothing. A client that may not change the key must learn
+    /// nothing about its members from the reply.
     mutating func replyUnchanged(
         _ key: UnsafeRawBufferPointer, _ context: RESPContext, into out: inout RESPWriter
     ) {
@@ -53,8 +54,8 @@ extension Shard {
         out.integer(0)
     }
 
-    /// Carries out changes of a key's collection. Nil: they were refused, and the error has been written.
-    /// Else how many members there are now.
+    /// Applies edits to a key's collection and returns the new member count. nil: the edits were
+    /// refused, and the error has been written.
     mutating func edit(
         _ key: UnsafeRawBufferPointer, _ context: RESPContext, _ kind: ValueKind,
         _ edits: borrowing MemberEdits, _ event: KeyEvent?, isSequel: Bool = false,
@@ -94,7 +95,7 @@ extension Shard {
         var wanted: Int64 = 10
         var hasValues = kind != .set
         guard let members = unsafe lookMembers(words[1], kind, context, into: &out) else { return }
-        // Redis looks for the key first, and at the options only where there is one.
+        // Redis looks up the key first, and checks the options only if the key exists.
         if !members.isEmpty {
             var place = 3
             while place < words.count {
@@ -114,7 +115,8 @@ extension Shard {
                     guard number >= 1 else { return out.error(Self.syntaxError) }
                     wanted = number
                 } else if unsafe words[place].isOption("match") {
-                    // A star matches the empty name, too; the matcher says otherwise, as Redis' does.
+                    // A lone star must also match the empty name. The glob matcher does not, like
+                    // that of Redis.
                     let isAll = unsafe value.count == 1 && value[0] == UInt8(ascii: "*")
                     unsafe pattern = isAll ? nil : value
                 } else {
@@ -152,13 +154,13 @@ extension Shard {
         return number
     }
 
-    // MARK: By chance
+    // MARK: Random members
 
-    /// How many members a command draws where the same may come more than once. The shard does nothing
-    /// else meanwhile.
+    /// The most members that a command may draw with repetition. The shard does nothing else
+    /// meanwhile.
     private static var drawsMax: Int64 { 1 << 20 }
 
-    /// What HRANDFIELD, SRANDMEMBER and ZRANDMEMBER are asked for.
+    /// Runs HRANDFIELD, SRANDMEMBER and ZRANDMEMBER.
     mutating func randomMembers(
         _ words: RESPWords, _ kind: ValueKind, _ context: RESPContext, into out: inout RESPWriter
     ) {
@@ -194,7 +196,7 @@ extension Shard {
             if kind == .hash { unsafe out.bulk(member.value) } else { out.double(member.score) }
         }
         if count < 0 {
-            // The same may come more than once.
+            // The same member may be drawn more than once.
             guard -count <= Self.drawsMax else {
                 return out.error("ERR value is out of range, at most 1048576 members are drawn")
             }
@@ -214,7 +216,7 @@ extension Shard {
         }
     }
 
-    /// Different numbers below a limit, in the order in which they are drawn.
+    /// Distinct random numbers below a limit, in the order in which they are drawn.
     static func randomRanks(_ count: Int, of limit: Int) -> [Int] {
         if count * 2 >= limit { return Array((0..<limit).shuffled().prefix(count)) }
         var seen = Set<Int>()

@@ -2,7 +2,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// Taking elements from the first of several keys that has any, and the commands that would wait for one.
+/// Commands that pop from the first non-empty key of several, and their blocking forms.
 extension Shard {
     mutating func blocking(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
@@ -16,7 +16,7 @@ extension Shard {
                 return out.error(Self.syntaxError)
             }
         }
-        // Redis looks at the other words of these first.
+        // For these commands, Redis checks the other arguments before the timeout.
         if isCounted {
             let isList = command == .blmpop
             guard
@@ -46,7 +46,7 @@ extension Shard {
         }
     }
 
-    /// A timeout in seconds, as milliseconds; 0 is for ever.
+    /// Parses a timeout in seconds and returns milliseconds. 0 means no timeout.
     func timeoutMs(_ word: UnsafeRawBufferPointer, into out: inout RESPWriter) -> UInt64? {
         guard let seconds = unsafe RESPNumber.double(word) else {
             out.error("ERR timeout is not a float or out of range")
@@ -82,7 +82,7 @@ extension Shard {
         waitOrNothing(waitsMs, .list, into: &out)
     }
 
-    /// LMPOP and BLMPOP: `words` begin with how many keys there are.
+    /// LMPOP and BLMPOP: `words` begin with the key count.
     private mutating func popElements(
         _ words: RESPWords, _ context: RESPContext, waitsMs: UInt64?, into out: inout RESPWriter
     ) {
@@ -102,7 +102,8 @@ extension Shard {
         waitOrNothing(waitsMs, .list, into: &out)
     }
 
-    /// Writes some elements and takes them out. Where that fails the error is all of the reply.
+    /// Writes elements to the reply and removes them from the list. If that fails, the error
+    /// replaces the whole reply.
     private mutating func take(
         _ count: Int, from list: ListForm, _ key: UnsafeRawBufferPointer, fromFront: Bool,
         _ context: RESPContext, replyStart: Int, into out: inout RESPWriter

@@ -83,7 +83,7 @@ extension Shard {
             unsafe edits.remove(name)
         }
         let written = out.count
-        // What was read is not answered when it could not be taken.
+        // If the members could not be removed, the reply must not contain them.
         if unsafe edit(words[1], context, .set, edits, .spop, into: &out) == nil {
             out.remove(from: before, to: written)
         }
@@ -104,7 +104,7 @@ extension Shard {
             return writeFailure(.unwritable, into: &out)
         }
         let isThere = unsafe target.contains(words[3])
-        // It is put there first: for want of memory it must not be lost.
+        // Add the member to the target first, so that it is not lost if memory runs out.
         if !isThere {
             var addition = unsafe MemberEdits(in: editsRoom(words, from: 3))
             unsafe addition.put(words[3])

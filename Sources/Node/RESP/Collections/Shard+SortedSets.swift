@@ -66,7 +66,7 @@ extension Shard {
 
     // MARK: Ranges
 
-    /// How many members a command about one collection answers with, or removes; nil: all of them.
+    /// How many members a command on one collection returns or removes; nil: all of them.
     func reach(of facts: CommandFacts, _ words: RESPWords, in members: Members) -> Int? {
         let kind = fixedRange(facts.command).kind
         switch facts.command {
@@ -94,7 +94,7 @@ extension Shard {
     ) -> Int {
         guard let range = unsafe SortedSetRange(kind, first, last) else { return 1 }
         var count = range.ranks(in: members).count
-        // From behind, the greater end comes first.
+        // In reverse order, the upper bound comes first.
         if kind != .rank, let other = unsafe SortedSetRange(kind, last, first) {
             count = max(count, other.ranks(in: members).count)
         }
@@ -105,7 +105,7 @@ extension Shard {
         return count
     }
 
-    /// Nil: they are no such ends, and the error has been written.
+    /// Parses a range. nil: the bounds are invalid, and the error has been written.
     private mutating func range(
         _ kind: SortedSetRange.Kind, _ first: UnsafeRawBufferPointer,
         _ last: UnsafeRawBufferPointer, into out: inout RESPWriter
@@ -164,7 +164,7 @@ extension Shard {
         return unsafe storeMembers(&walk, words[1], context, .zrangestore, into: &out)
     }
 
-    /// What a command says of its range; nil when the error has been written.
+    /// Parses a command's range and options. nil: the error has been written.
     private mutating func rangeOptions(
         _ command: RESPCommand, _ words: RESPWords, into out: inout RESPWriter
     ) -> (range: SortedSetRange, withScores: Bool)? {
@@ -208,7 +208,7 @@ extension Shard {
             out.error("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
             return nil
         }
-        // From behind, the greater end comes first.
+        // In reverse order, the upper bound comes first.
         let swaps = isReversed == true && by != .rank
         guard
             var range = unsafe range(
@@ -272,8 +272,8 @@ extension Shard {
         return isLast
     }
 
-    /// Removes members by their ranks. False: the error has been written. Without an event, others follow
-    /// for the same command.
+    /// Removes members by their ranks. False: the error has been written. `event` is nil if more
+    /// removals follow for the same command.
     mutating func remove(
         _ ranks: Range<Int>, of members: Members, _ key: UnsafeRawBufferPointer,
         _ context: RESPContext, _ event: KeyEvent?, into out: inout RESPWriter
@@ -366,7 +366,8 @@ extension Shard {
             return options.increases ? out.null() : out.integer(0)
         }
         let resp = unsafe resp
-        // A member may be named more than once: each time it has the score of the time before.
+        // A member may be named more than once. Each occurrence sees the score that the previous
+        // one set.
         let isMany = words.count - first > 2
         if isMany { unsafe resp.pointee.members.begin(.sortedSet, seed: Randomness.word()) }
         var edits = unsafe MemberEdits(in: editsRoom(words, from: first))
@@ -450,7 +451,7 @@ extension Shard {
         }
     }
 
-    /// ZMPOP and BZMPOP: `words` begin with how many keys there are.
+    /// ZMPOP and BZMPOP: `words` begin with the key count.
     mutating func popFromFirst(
         _ words: RESPWords, _ context: RESPContext, waitsMs: UInt64?, into out: inout RESPWriter
     ) {

@@ -3,13 +3,15 @@ import Machine
 import Synchronization
 import Wire
 
-/// Serving clients that wait for elements.
+/// Serves blocked clients, which wait for elements.
 ///
-/// A client whose keys are all on one shard waits there, and that shard carries its command out as soon
-/// as a key holds something. Where its keys are on several shards its own shard keeps the command, has a
-/// place in line at each key, and tries again, as a transaction over shards, whenever one calls.
+/// If all keys of a client are on one shard, the client waits there. That shard runs the command as
+/// soon as a key has an element. If the keys are on several shards, the client's own shard keeps
+/// the command and joins the queue of each key. When a key's shard wakes it, it retries the command
+/// as a transaction.
 extension Shard {
-    /// What a command found nothing for: its client waits, where it may, or hears that there is nothing.
+    /// Handles a command that found no element: blocks the client if that is allowed, or replies
+    /// with null.
     mutating func waitOrNothing(
         _ waitsMs: UInt64?, _ kind: ValueKind, isArray: Bool = true, into out: inout RESPWriter
     ) {
@@ -23,7 +25,7 @@ extension Shard {
         }
     }
 
-    /// The command that was just carried out waits. It takes its words along.
+    /// Blocks the command that has just run, and keeps a copy of its words.
     mutating func beginWaiting(
         _ head: Message.Command, _ words: RESPWords, _ wait: (kind: ValueKind, ms: UInt64),
         from shard: Int
@@ -32,7 +34,7 @@ extension Shard {
         let keys = waitedKeys(head.facts, words).map {
             unsafe WaitingClients.WaitingKey(table: table, name: Array(words[$0]))
         }
-        // Twice the command is counted, which covers the names of its keys.
+        // Twice the command's size is counted, which covers the names of its keys.
         let isLong = words.packedBytes > Message.inlineBytesMax
         if isLong { dropUnusedTexts(for: 2 * words.packedBytes) }
         var command = unsafe CommandQueue(heldBy: isLong ? HeldBytes(countedIn: state) : nil)
@@ -50,7 +52,7 @@ extension Shard {
                 untilMs: wait.ms == 0 ? 0 : turn.nowMs + wait.ms, command: command))
     }
 
-    /// The keys a client waits for: not the one that an element is moved to.
+    /// The keys that a client waits for. The target key of a move is not one of them.
     private func waitedKeys(_ facts: CommandFacts, _ words: RESPWords) -> [Int] {
         if facts.command == .blmove || facts.command == .brpoplpush { return [1] }
         return Array(facts.keys(words))
@@ -69,7 +71,7 @@ extension Shard {
 
     // MARK: Serving
 
-    /// A key may hold what somebody waits for.
+    /// Notes a change that may unblock a waiting client.
     @inline(__always)
     mutating func noteForWaiting(_ change: Change) {
         guard change.kind == .updated, unsafe !resp.pointee.waiting.isEmpty else { return }
@@ -79,7 +81,7 @@ extension Shard {
         unsafe resp.pointee.waiting.note(change.table, change.record.key)
     }
 
-    /// Called when a command is done, or a transaction: the client that waited longest is served
+    /// Called after each command or transaction. The client that has waited longest is served
     /// first.
     @inline(__always)
     mutating func serveWaiting() {
@@ -93,7 +95,7 @@ extension Shard {
         unsafe resp.pointee.isServingWaiting = true
         var locked: [WaitingClients.WaitingKey] = []
         while let key = unsafe resp.pointee.waiting.nextChanged() {
-            // What a transaction writes is nobody's before it has ended.
+            // No client may take a transaction's writes before the transaction has ended.
             let hash = unsafe key.name.withUnsafeBytes {
                 unsafe store.keyspace.hashing.hash(key.table, $0)
             }
@@ -111,7 +113,7 @@ extension Shard {
 
     private mutating func serve(_ key: WaitingClients.WaitingKey) {
         let resp = unsafe resp
-        // What others were called for is theirs, until they say that they don't take it.
+        // Elements stay reserved for clients that were already woken, until those decline them.
         var promised = 0
         for number in unsafe resp.pointee.waiting.line(key) {
             guard let client = unsafe resp.pointee.waiting[number] else { continue }
@@ -139,7 +141,7 @@ extension Shard {
         }
     }
 
-    /// Carries out the command of a client that has waited. False: there is nothing for it after all.
+    /// Runs the command of a blocked client. False: it found no element after all.
     private mutating func carryOut(
         _ command: CommandQueue, for client: WaitingClients.Client
     ) -> Bool {
@@ -178,7 +180,8 @@ extension Shard {
 
     // MARK: Between shards
 
-    /// A word between a client's shard and one of its keys; nobody waits for a reply.
+    /// Sends a notice between a client's shard and the shard of one of its keys. No reply is
+    /// expected.
     private mutating func sendWaitNotice(
         _ step: PartStep, _ ticket: UInt64, _ keys: [[UInt8]], to target: Int
     ) {
@@ -189,7 +192,8 @@ extension Shard {
         PackedCommand(words).withWords { post(facts, $0, context, to: target, ticket: 0) }
     }
 
-    /// What `tell` and a waiting transaction's last parts say: who asks, the place of the reply, keys.
+    /// Handles a message from `sendWaitNotice` or from the last parts of a blocking transaction.
+    /// Its words are the asking shard, the ticket of the reply, and the keys.
     mutating func executeWaiting(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
@@ -211,7 +215,7 @@ extension Shard {
         case .leave:
             guard let client = unsafe resp.pointee.waiting.remove(asker: Int(asker), ticket: ticket)
             else { return }
-            // Its place is kept until it has a reply.
+            // The client's reply slot stays reserved until it gets a reply.
             guard client.command != nil else { return }
             if words.count == 3 { return answerNothing(client) }
             countWaiting(-1)
@@ -234,8 +238,9 @@ extension Shard {
 
     // MARK: Keys on several shards
 
-    /// None of a command's keys has anything: their shards are asked to call, as long as all are held, so
-    /// nothing can come unseen. Then its transaction ends, and the client waits on.
+    /// Called when all keys of a command are empty. Asks their shards for a wake-up while the keys
+    /// are still locked, so that no element is missed. Then the transaction ends, and the client
+    /// keeps waiting.
     mutating func wait(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords, _ keys: [Int],
@@ -277,7 +282,7 @@ extension Shard {
         return false
     }
 
-    /// A transaction's client waits on: what it needs to try again is kept.
+    /// Saves the command of a transaction whose client keeps waiting, for the retry.
     mutating func park(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
         let resp = unsafe resp
         let ticket = unsafe transaction.pointee.ticket
@@ -293,15 +298,16 @@ extension Shard {
                 command: nil))
     }
 
-    /// Stands for the shard that asked where only the time of a client is looked at.
+    /// Replaces the shard number in an entry that only tracks a client's timeout.
     private static var ownClock: Int { -1 }
 
-    /// A client has its reply, or is gone: nobody need call it.
+    /// Removes a client from the wait queues, because it has its reply or has disconnected.
     mutating func leaveLines(_ ticket: UInt64, _ shards: [Int]) {
         for shard in shards { sendWaitNotice(.leave, ticket, [], to: shard) }
     }
 
-    /// Once a turn: those that were called try again, and those whose time is over hear of it.
+    /// Runs once a turn: retries the commands of woken clients, and replies to clients that timed
+    /// out.
     mutating func tendWaiting() {
         resumePaused()
         serveWaiting()
@@ -392,7 +398,8 @@ extension Shard {
         return true
     }
 
-    /// A connection that waits has nothing else to do: without its client it is closed.
+    /// Cancels the wait of a blocked connection. Such a connection is closed when its client
+    /// leaves.
     mutating func forgetWaiting(_ place: UInt32) {
         let target = unsafe mail.pending.places[Int(place)].waitsOn
         let ticket = mail.pending.ticket(place)

@@ -1,12 +1,12 @@
 import Keyspace
 import Wire
 
-/// What part of a sorted set a command is about: by rank, by score, or by name where all scores are the
-/// same. Whatever was asked for becomes a range of ranks.
+/// The part of a sorted set that a command selects: by rank, by score, or by name where all scores
+/// are the same. Each kind becomes a range of ranks.
 @safe struct SortedSetRange {
     enum Kind { case rank, score, name }
 
-    /// A score, and whether it is left out itself.
+    /// A score bound, and whether it is exclusive.
     struct ScoreEnd {
         var score: Double
         var isLeftOut: Bool
@@ -16,7 +16,7 @@ import Wire
             isLeftOut = unsafe word.first == UInt8(ascii: "(")
             let number = unsafe isLeftOut ? word.dropFirst(word, 1) : word
             guard number.count > 0 else {
-                // C reads nothing as zero.
+                // C parses an empty string as zero.
                 score = 0
                 return
             }
@@ -25,7 +25,7 @@ import Wire
         }
     }
 
-    /// A name, the end before all names, or that behind them.
+    /// A lexical bound: a name, before all names, or after all names.
     @safe enum NameEnd {
         case first, last
         case name(UnsafeRawBufferPointer, isLeftOut: Bool)
@@ -55,7 +55,7 @@ import Wire
     /// Negative: all.
     var limit: Int64 = -1
 
-    /// Nil: the words are no such ends.
+    /// nil: the words are not valid bounds of this kind.
     init?(
         _ kind: Kind, _ first: UnsafeRawBufferPointer, _ last: UnsafeRawBufferPointer
     ) {
@@ -76,7 +76,7 @@ import Wire
         }
     }
 
-    /// The ranks it comes to, counted from the lowest score.
+    /// The ranks that the range covers, counted from the lowest score.
     func ranks(in members: Members) -> Range<Int> {
         let count = members.count
         guard count > 0 else { return 0..<0 }
@@ -124,7 +124,7 @@ import Wire
 }
 
 extension UnsafeRawBufferPointer {
-    /// The bytes behind the first few.
+    /// The bytes after the first `count`.
     @inline(__always)
     fileprivate func dropFirst(_ word: UnsafeRawBufferPointer, _ count: Int)
         -> UnsafeRawBufferPointer

@@ -3,9 +3,9 @@ import Wire
 
 /// Clients that wait for an element: BLPOP, BZPOPMIN and their like, on the shard of their keys.
 ///
-/// No thread, no timer and no message for any of them. They stand in line at each of their keys, in the
-/// order in which they came. A change of a key that somebody waits for is noted, and once its command is
-/// done the line is served.
+/// A waiting client needs no thread, timer or message. Each key has a queue of clients in arrival
+/// order. A change to such a key is noted, and its queue is served once the command that made the
+/// change is done.
 struct WaitingClients {
     struct WaitingKey: Hashable {
         var table: TableNumber
@@ -13,18 +13,18 @@ struct WaitingClients {
     }
 
     struct Client {
-        /// The shard that asked, and the place of its reply there.
+        /// The client's shard, and the ticket of the pending reply there.
         let asker: Int
         let ticket: UInt64
         let keys: [WaitingKey]
-        /// What the keys have to hold.
+        /// The kind of value that the client waits for.
         let kind: ValueKind
-        /// 0: it waits for ever. Where the client's keys are on several shards, the one that asked looks
-        /// at the time.
+        /// The deadline; 0: none. If the keys are on several shards, the client's shard tracks the
+        /// timeout.
         let untilMs: UInt64
-        /// The command, where all of its keys are here; nil: the shard that asked tries again.
+        /// The command, if all its keys are on this shard; nil: the client's shard retries it.
         let command: CommandQueue?
-        /// That shard was told, and has not answered.
+        /// The client's shard has been woken and has not answered yet.
         var isCalled = false
     }
 
@@ -32,9 +32,9 @@ struct WaitingClients {
     private var lines: [WaitingKey: [UInt64]] = [:]
     private var numbers: [Place: UInt64] = [:]
     private var nextNumber: UInt64 = 0
-    /// The latest first, so that what is due is taken from the end.
+    /// Deadlines, the latest first, so that expired ones are removed from the end.
     private var dues: [(ms: UInt64, number: UInt64)] = []
-    /// Keys that have changed since the lines were served.
+    /// Keys that have changed since the queues were served.
     private var changed: [WaitingKey] = []
 
     private struct Place: Hashable {
@@ -48,7 +48,7 @@ struct WaitingClients {
 
     subscript(number: UInt64) -> Client? { clients[number] }
 
-    /// A client comes, or waits on after it was called in vain: then it keeps its place.
+    /// Adds a client. A client that was woken but got no element keeps its position in the queue.
     mutating func add(_ client: Client) {
         let place = Place(asker: client.asker, ticket: client.ticket)
         if let number = numbers[place] {
@@ -82,7 +82,7 @@ struct WaitingClients {
         for key in Set(client.keys) {
             lines[key]?.removeAll { $0 == number }
             if lines[key]?.isEmpty ?? false { lines[key] = nil }
-            // What it was called for may be another's now.
+            // The element that this client was woken for may now go to another client.
             if client.isCalled, lines[key] != nil { changed.append(key) }
         }
         if client.untilMs > 0 { dues.removeAll { $0.number == number } }
@@ -93,7 +93,7 @@ struct WaitingClients {
 
     // MARK: Keys
 
-    /// A key holds something new.
+    /// Notes that a key has changed.
     mutating func note(_ table: TableNumber, _ name: UnsafeRawBufferPointer) {
         let key = WaitingKey(table: table, name: unsafe Array(name))
         guard lines[key] != nil, changed.last != key else { return }
@@ -108,7 +108,7 @@ struct WaitingClients {
 
     var dueMs: UInt64? { dues.last?.ms }
 
-    /// A client whose time is over, and who waits no longer.
+    /// Removes and returns the next client that has timed out.
     mutating func nextDue(at nowMs: UInt64) -> Client? {
         guard let last = dues.last, last.ms <= nowMs else { return nil }
         dues.removeLast()
@@ -116,7 +116,8 @@ struct WaitingClients {
     }
 }
 
-/// A client whose keys are on several shards, on its own shard, which tries again when one of them calls.
+/// A blocked command with keys on several shards. The client's shard keeps it, and retries it when
+/// one of those shards sends a wake-up.
 struct ParkedCommand {
     let queue: CommandQueue
     let shards: [Int]

@@ -3,7 +3,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// A library of functions, as FUNCTION LOAD brought it.
+/// A library of functions, loaded by FUNCTION LOAD.
 struct FunctionLibrary: Sendable {
     struct Function: Sendable {
         let name: [UInt8]
@@ -22,8 +22,8 @@ struct FunctionLibrary: Sendable {
 /// The libraries that the node has, for all shards.
 struct FunctionLibraries {
     static let bytesMax = RDBLimits.librariesBytesMax
-    /// One record of the node's settings has all of them, as FUNCTION DUMP gives them. So a change of
-    /// several is whole or absent after a crash.
+    /// One settings record holds all libraries, in the format of FUNCTION DUMP. So a change to
+    /// several libraries is atomic, even in a crash.
     static let storedName = Array("_functions".utf8)
 
     private(set) var all: [FunctionLibrary] = []
@@ -31,7 +31,7 @@ struct FunctionLibraries {
 
     var texts: [[UInt8]] { all.map(\.text.bytes) }
 
-    /// Puts the libraries in force that an earlier run or another node has stored.
+    /// Activates the libraries that an earlier run or another node has stored.
     static func adopt(_ texts: [[UInt8]], _ state: UnsafeMutablePointer<NodeState>, _ log: Log) {
         var next = FunctionLibraries()
         for text in texts {
@@ -55,12 +55,12 @@ struct FunctionLibraries {
         return (all[library], all[library].functions[place])
     }
 
-    /// Capitals in a function's name mean the same as small letters.
+    /// Function names are case-insensitive.
     private static func folded(_ name: [UInt8]) -> [UInt8] {
         name.map { $0 &- 0x41 < 26 ? $0 | 0x20 : $0 }
     }
 
-    /// Why a library cannot be added; nil: it has been.
+    /// Adds a library. Returns the error, or nil on success.
     mutating func add(_ library: FunctionLibrary, replaces: Bool) -> String? {
         let name = String(decoding: library.name, as: UTF8.self)
         let known = all.firstIndex { $0.name == library.name }

@@ -1,10 +1,10 @@
 import Wire
 
-/// Whether a script can only touch keys that its caller declares, as its text shows.
+/// Determines from a script's text whether it touches only the keys that its caller declares.
 ///
-/// Such a script locks its keys. Any other one locks everything, since it may name a key that somebody else
-/// has locked when it has already written, and then it could neither wait nor go back. So a text that is not
-/// understood counts as undeclared: it runs as well, only alone. See docs/decisions/0020.
+/// Such a script locks only its keys. Any other script locks everything: after a write it might
+/// need a key that another client has locked, and could then neither wait nor roll back. A text
+/// that cannot be analysed counts as undeclared. It still runs, but alone. See docs/decisions/0020.
 struct ScriptKeys {
     private enum Token: Equatable {
         case name(String)
@@ -103,7 +103,7 @@ struct ScriptKeys {
         aliases.subtract(others)
     }
 
-    /// Names with commas between them, and the place behind them.
+    /// The positions of comma-separated names, and the position after the list.
     private func names(from start: Int) -> (places: [Int], end: Int) {
         var places: [Int] = []
         var at = start
@@ -115,7 +115,7 @@ struct ScriptKeys {
         return (places, at)
     }
 
-    /// The place behind `KEYS[index]`, if that is what begins here.
+    /// The position after `KEYS[index]`, if that expression begins at `start`.
     private func endOfKey(from start: Int) -> Int? {
         guard name(at: start) == "KEYS", self[start + 1] == .mark("["),
             self[start + 3] == .mark("]")
@@ -123,7 +123,7 @@ struct ScriptKeys {
         return start + 4
     }
 
-    /// Whether an expression cannot go on here: a name begins the next statement.
+    /// Whether the expression must end here. A name begins the next statement.
     private func ends(at place: Int) -> Bool {
         switch self[place] {
         case nil, .symbol(UInt8(ascii: ";")): true
@@ -189,7 +189,7 @@ struct ScriptKeys {
             && self[start + 2] == .mark(")")
     }
 
-    /// The place behind the bracket that closes the one here.
+    /// The position after the bracket that closes the one at `start`.
     private func endOfBracket(_ start: Int) -> Int? {
         var depth = 0
         for place in start..<tokens.count {
@@ -224,7 +224,7 @@ struct ScriptKeys {
             row.subcommands.isEmpty, !Self.farReaching.contains(row.name), row.keys.countAt == 0
         else { return false }
         if row.keys.first == 0 { return Self.harmless.contains(command) }
-        // The last argument may stand for many.
+        // The last argument may expand to several values.
         var count = words.count
         if row.keys.last < 0, let last = words.last,
             tokens[last].contains(.mark(")")) || tokens[last].contains(.mark("."))
@@ -251,12 +251,12 @@ struct ScriptKeys {
 
     // MARK: Tokens
 
-    /// nil: a text that is not understood.
+    /// nil: the text cannot be tokenized.
     private static func tokens(of text: [UInt8]) -> [Token]? {
         var tokens: [Token] = []
         var at = 0
         func byte(_ place: Int) -> UInt8 { place < text.count ? text[place] : 0 }
-        /// The place behind `[[…]]` or `[=[…]=]`; nil: none begins here.
+        /// The position after `[[…]]` or `[=[…]=]`; nil: none begins here.
         func endOfLongText(_ start: Int) -> Int?? {
             var level = 0
             while byte(start + 1 + level) == UInt8(ascii: "=") { level += 1 }

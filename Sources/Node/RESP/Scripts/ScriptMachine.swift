@@ -3,12 +3,12 @@ import Keyspace
 import Machine
 import Wire
 
-/// An interpreter with its memory and its stack. It belongs to one principal for good: what a script leaves
-/// behind is never seen by somebody else's.
+/// An interpreter with its memory and its stack. It serves only one principal, so scripts of other
+/// principals never see the state that a script leaves behind.
 @safe final class ScriptMachine {
     /// The memory of one interpreter, with all scripts that it has compiled.
     static let bytesMax = 64 << 20
-    /// One that has grown beyond this is not kept for the next script.
+    /// An interpreter that has grown beyond this is not kept for the next script.
     private static let keptBytesMax = 4 << 20
 
     let owner: Principal
@@ -17,7 +17,7 @@ import Wire
     private let script: OpaquePointer
     private let held: HeldBytes
 
-    /// nil: there is no memory for one.
+    /// nil: there is no memory for an interpreter.
     init?(owner: Principal, forgotten: Int, countedIn state: UnsafeMutablePointer<NodeState>) {
         guard let script = unsafe script_new(Self.bytesMax) else { return nil }
         unsafe self.script = unsafe script
@@ -71,7 +71,7 @@ import Wire
         }
     }
 
-    /// Runs until there is something to do, or until the slice is over.
+    /// Runs until the script needs the shard or ends, or until its time slice is over.
     func run() -> Event {
         let state = unsafe script_run(script, Clock.monotonicNs() &+ ScriptLimits.sliceNs)
         guard counts() else { return .outOfRoom }
@@ -82,7 +82,7 @@ import Wire
         }
     }
 
-    /// Answers the script's command and runs on.
+    /// Passes the reply to the script's command, and resumes the script.
     func run(reply: [UInt8]) -> Event {
         unsafe reply.withUnsafeBytes { reply in
             unsafe script_reply(script, reply.baseAddress, reply.count)
@@ -90,11 +90,11 @@ import Wire
         }
     }
 
-    /// The command that the script waits for; until it runs on.
+    /// The command that the script waits for. Valid until the script resumes.
     var words: RESPWords { unsafe RESPWords(packed: script_words(script)) }
-    /// Whether the command is not to be carried out: the script asks whether it may be.
+    /// Whether the script only asks if the command is permitted. The command is then not executed.
     var asksForPermission: Bool { unsafe script_asks(script) != 0 }
-    /// The RESP version of its reply.
+    /// The RESP version of the command's reply.
     var version: UInt8 { unsafe UInt8(script_version(script)) }
 
     /// The reply for the client.
@@ -115,7 +115,7 @@ import Wire
         }
     }
 
-    /// Why a text cannot be compiled; nil: it can.
+    /// Returns the compile error; nil if the text compiles.
     static func mistake(in text: [UInt8]) -> String? {
         unsafe text.withUnsafeBytes { text in
             unsafe withUnsafeTemporaryAllocation(of: CChar.self, capacity: 256) { why in

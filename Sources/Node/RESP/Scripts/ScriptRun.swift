@@ -9,7 +9,7 @@ import Wire
     let text: ScriptText
     let mayWrite: Bool
     let mayAdminister: Bool
-    /// For its commands. SELECT changes it for the rest of the script.
+    /// The context of the script's commands. SELECT changes it for the rest of the script.
     var context: RESPContext
     let startedMs: UInt64
     /// The command that the script waits for, and whether it has been sent.
@@ -92,7 +92,7 @@ struct RunningFunction: Sendable {
     let words: [[UInt8]]
     let startedMs: UInt64
 
-    /// A user's keys and arguments are nobody else's business.
+    /// A user's keys and arguments must not be revealed to others.
     init(_ words: RESPWords, withArguments: Bool, startedMs: UInt64) {
         self.words = (0..<min(words.count, withArguments ? Self.wordsMax : 3)).map {
             unsafe Array(words[$0].prefix(Self.wordBytesMax))
@@ -104,10 +104,10 @@ struct RunningFunction: Sendable {
 enum ScriptLimits {
     /// How long a script runs before its shard serves others.
     static let sliceNs: UInt64 = 250_000
-    /// From then on SCRIPT KILL knows of it.
+    /// After this time, a running script becomes visible to SCRIPT KILL.
     static let notedMs: UInt64 = 5
-    /// The end of every script.
+    /// Every script is stopped after this time.
     static let longestMs: UInt64 = 30_000
-    /// To compile a text takes its shard's time.
+    /// Limited, because compiling a script blocks its shard.
     static let textBytesMax = 1 << 20
 }

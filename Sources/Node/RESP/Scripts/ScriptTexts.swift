@@ -7,7 +7,7 @@ struct ScriptName: Hashable, Sendable {
     static let count = 40
     let digits: [UInt8]
 
-    /// nil: not the digits of a SHA-1. Capitals mean the same.
+    /// nil if the word is not a SHA-1 in hexadecimal. Case is ignored.
     init?(_ word: UnsafeRawBufferPointer) {
         guard word.count == Self.count else { return nil }
         digits = unsafe word.map { $0 &- 0x41 < 26 ? $0 | 0x20 : $0 }
@@ -16,7 +16,7 @@ struct ScriptName: Hashable, Sendable {
     init(digits: [UInt8]) { self.digits = digits }
 }
 
-/// A script that somebody has sent.
+/// A script that a client has sent.
 final class ScriptText: Sendable {
     let name: ScriptName
     let bytes: [UInt8]
@@ -33,8 +33,8 @@ final class ScriptText: Sendable {
     }
 }
 
-/// The scripts that the node knows, for all shards. They are not on disk: clients send a script again when
-/// they hear NOSCRIPT.
+/// The scripts that the node knows, for all shards. They are not on disk: clients send a script
+/// again when they receive NOSCRIPT.
 struct ScriptTexts {
     /// Scripts of EVAL that are remembered; Redis 7.4 has the same number.
     private static let evaluatedMax = 500
@@ -60,7 +60,7 @@ struct ScriptTexts {
         return all[name]?.text
     }
 
-    /// Returns how many scripts had to go for it; nil: there is no room for another one.
+    /// Adds a script and returns how many were evicted for it; nil: there is no room.
     mutating func add(_ text: ScriptText, isLoaded: Bool) -> Int? {
         uses += 1
         if let known = all[text.name] {
@@ -97,12 +97,12 @@ struct ScriptTexts {
     }
 }
 
-/// What all shards know of scripts.
+/// The script state that all shards share.
 struct Scripts: ~Copyable {
     let texts = Guarded(ScriptTexts())
     let libraries = Guarded(FunctionLibraries())
-    /// Counts the moments at which scripts were forgotten. What a shard has kept of a script from before then
-    /// is thrown away.
+    /// Incremented whenever scripts are removed. A shard discards script state that it cached under
+    /// an earlier value.
     let forgotten = Atomic<Int>(0)
     /// Scripts that have not ended within their first slice, and how many of them have written.
     let running = Atomic<Int>(0)
@@ -110,16 +110,17 @@ struct Scripts: ~Copyable {
     let written = Atomic<Int>(0)
     /// Scripts that have run for longer than `lua-time-limit`.
     let overdue = Atomic<Int>(0)
-    /// Counts the calls of SCRIPT KILL. One that runs and has not written ends when the count has changed.
+    /// Counts the calls of SCRIPT KILL. A running script that has not written ends when the count
+    /// has changed.
     let kills = Atomic<Int>(0)
 }
 
 /// The first line of a script: `#!lua flags=no-writes`.
 struct ScriptHeader: Sendable {
     var mayWrite = true
-    /// Whether it may write beyond `CONFIG SET maxmemory`.
+    /// Whether the script may write beyond `CONFIG SET maxmemory`.
     var allowsOOM = false
-    /// Of a library of functions.
+    /// The library's name, if the text is a library of functions.
     var name: String?
 
     static let flags: Set<String> = [
@@ -138,7 +139,7 @@ struct ScriptHeader: Sendable {
             }
     }
 
-    /// Reads the line; a mistake in it is the text of an error.
+    /// Parses the first line. A failure carries the error text.
     static func read(_ text: [UInt8], isLibrary: Bool = false) -> Result<ScriptHeader, Mistake> {
         var header = ScriptHeader()
         guard text.starts(with: Array("#!".utf8)) else {

@@ -116,8 +116,8 @@ extension Shard {
         }
     }
 
-    /// Changes a copy of the libraries, logs it, and then puts it in force. `body` answers why it cannot
-    /// change them. False: the error has been written.
+    /// Changes a copy of the libraries, logs it, and then activates it. `body` returns an error to
+    /// refuse the change. False: the error has been written.
     private mutating func changeLibraries(
         into out: inout RESPWriter, _ body: (inout FunctionLibraries) -> String?
     ) -> Bool {

@@ -46,7 +46,8 @@ extension Shard {
             out.add(mistake)
             return out.endLine()
         }
-        // A user's script may be dropped like one of EVAL: else one user could fill the store for all.
+        // A user's script can be evicted, like one from EVAL. Otherwise one user could fill the
+        // shared cache.
         switch addScript(text, isLoaded: !asker.isOrdinaryUser) {
         case .success(let known): unsafe known.name.digits.withUnsafeBytes { unsafe out.bulk($0) }
         case .failure(let mistake):
@@ -56,7 +57,7 @@ extension Shard {
         }
     }
 
-    /// Ends all scripts that run and have not written. Each looks at the count at the end of its slice.
+    /// Ends all running scripts that have not written. Each checks `kills` at the end of its slice.
     mutating func killScript(isFunction: Bool, into out: inout RESPWriter) {
         let running = unsafe state.pointee.scripts.running.load(ordering: .relaxed)
         let written = unsafe state.pointee.scripts.written.load(ordering: .relaxed)

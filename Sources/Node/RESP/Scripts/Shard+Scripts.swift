@@ -11,7 +11,7 @@ extension Shard {
         "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE."
     }
 
-    /// Whether a script runs for so long that others need not wait for its keys.
+    /// Whether a script has run so long that commands for its keys are refused instead of waiting.
     var hasOverdueScript: Bool {
         mutating get { unsafe state.pointee.scripts.overdue.load(ordering: .relaxed) > 0 }
     }
@@ -80,8 +80,8 @@ extension Shard {
         return .success(FoundScript(text: library.text, function: function))
     }
 
-    /// The script that a command names or brings along. The last one is at hand, since clients send the same
-    /// one again and again.
+    /// The script that a command names or contains. The last script is cached, because clients
+    /// often repeat it.
     private mutating func script(
         _ command: RESPCommand, _ words: RESPWords
     ) -> Result<ScriptText, ScriptHeader.Mistake> {
@@ -142,8 +142,8 @@ extension Shard {
 
     // MARK: Locks
 
-    /// Whether a script locks the keys that it declares, and nothing else. One that only reads may begin
-    /// again when it turns out that it needs more, unless it is part of a MULTI.
+    /// Whether a script locks the keys that it declares, and nothing else. A read-only script can
+    /// restart if it needs more keys, unless it is part of a MULTI.
     mutating func locksDeclaredKeys(
         _ facts: CommandFacts, _ words: RESPWords, isAlone: Bool
     ) -> Bool {
@@ -178,7 +178,7 @@ extension Shard {
         return true
     }
 
-    /// The script begins again, with everything locked. It has written nothing.
+    /// Restarts the script with everything locked. It has written nothing yet.
     private mutating func lockEverything(
         _ transaction: UnsafeMutablePointer<RESPTransaction>
     ) {
@@ -283,7 +283,7 @@ extension Shard {
             return nil
         }
         let text = found.text
-        // A text with a first line of its own says whether it writes.
+        // A script with a `#!` header declares whether it writes.
         if !command.mayWriteByScript, found.mayWrite, text.hasHeader {
             let refusal = "-ERR Can not execute a script with write flag using *_ro command.\r\n"
             unsafe transaction.pointee.replies[number] = Array(refusal.utf8)
@@ -325,7 +325,7 @@ extension Shard {
             mayAdminister: mayAdminister, atMs: turn.nowMs, countedIn: state)
     }
 
-    // MARK: Its commands
+    // MARK: Commands called by a script
 
     private enum Verdict {
         case command(CommandFacts)
@@ -339,7 +339,7 @@ extension Shard {
         }
     }
 
-    /// What happens to the command that a script waits for.
+    /// Decides how to handle the command that a script has called.
     private mutating func verdict(
         _ run: ScriptRun, _ transaction: UnsafeMutablePointer<RESPTransaction>
     ) -> Verdict {
@@ -367,7 +367,7 @@ extension Shard {
             }
             flags = row.flags
         }
-        // It only shows a reply of each type.
+        // DEBUG PROTOCOL is harmless: it only returns a sample reply of each type.
         if facts.command == .debug, unsafe words[1].isOption("protocol") { flags.remove(.noscript) }
         if flags.contains(.noscript) {
             return .refused("This Redis command is not allowed from script")
@@ -383,7 +383,8 @@ extension Shard {
         {
             return .refused("Write commands are not allowed from read-only scripts.")
         }
-        // A script that has written goes on, and one with a first line was judged at its start.
+        // A script that has already written continues. One with a `#!` header was checked at its
+        // start.
         if flags.contains(.denyoom), isOverMemoryMax(), !run.hasWritten, !run.text.hasHeader {
             return .answer(
                 Array("-OOM command not allowed when used memory > 'maxmemory'.\r\n".utf8))
@@ -409,7 +410,7 @@ extension Shard {
         return .refused("the script names a key that it has not declared, after it has written")
     }
 
-    /// Sends the script's command, or the next part of it. False: it has to go on later.
+    /// Sends the script's command, or the next part of it. False: sending must continue later.
     private mutating func sendCommand(
         _ facts: CommandFacts, of run: ScriptRun,
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int
@@ -428,7 +429,7 @@ extension Shard {
         return unsafe sendOne(transaction, number, entry, context, words)
     }
 
-    /// The reply to the script's command. Its memory is free again.
+    /// Takes the reply to the script's command, and releases its client memory.
     private mutating func takeReply(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int
     ) -> [UInt8] {

@@ -1,8 +1,8 @@
 import Machine
 import Synchronization
 
-/// What the node does with every command of Redis clients only while somebody asks for it. One load tells
-/// whether there is anything.
+/// Optional features that add work to every RESP command while they are enabled. One atomic load
+/// shows whether any is enabled.
 struct ServerCare: OptionSet {
     let rawValue: UInt32
 
@@ -12,17 +12,17 @@ struct ServerCare: OptionSet {
     static let paused = ServerCare(rawValue: 2)
     /// `CONFIG SET maxmemory` is below the node's own limit.
     static let narrowMemory = ServerCare(rawValue: 4)
-    /// SLOWLOG or LATENCY want to know of commands that take less than a reading of the clock pays for.
+    /// The SLOWLOG threshold is so low that even fast commands must be timed.
     static let timesAll = ServerCare(rawValue: 8)
     /// The node belongs to a cluster.
     static let cluster = ServerCare(rawValue: 128)
 }
 
-/// What the shards of a node share for Redis' own commands about the server.
+/// The state that all shards share for Redis' server administration commands.
 @safe final class ServerDesk: Sendable {
     private let cares = Atomic<UInt32>(0)
     let monitors = Atomic<Int>(0)
-    /// CLIENT PAUSE: until when, by the clock of the turns, and whether reads wait, too.
+    /// CLIENT PAUSE: its end time on the turn clock, and whether reads are paused, too.
     let pausedUntilMs = Atomic<UInt64>(0)
     let pausesReads = Atomic<Bool>(false)
     let memoryMax = Atomic<Int>(0)
@@ -30,7 +30,7 @@ struct ServerCare: OptionSet {
     let slowUs = Atomic<Int>(10_000)
     /// The threshold for events of LATENCY, in milliseconds; 0: off.
     let latencyMs = Atomic<Int>(0)
-    /// `busy-reply-threshold`: a script is overdue after so many milliseconds; 0: never.
+    /// `busy-reply-threshold`: a script is overdue after this many milliseconds; 0: never.
     let busyMs = Atomic<Int>(5000)
     let tunables = Guarded(Tunables())
     let slowLog = Guarded(SlowLog())
@@ -47,7 +47,8 @@ struct ServerCare: OptionSet {
         }
     }
 
-    /// Commands that take less are not worth two readings of the clock each, unless somebody asks.
+    /// Fast commands are timed only if the SLOWLOG threshold is below this, because timing costs
+    /// two clock reads.
     private static let measuredUsMin = 5000
 
     func tune(_ name: String, to value: String) {

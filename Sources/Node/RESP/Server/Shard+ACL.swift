@@ -2,8 +2,8 @@ import Keyspace
 import Machine
 import Wire
 
-/// ACL, over the node's own users: who a client is, and what its commands are called. Users are made and
-/// changed over HTTP, where their secrets are checked and their logins end.
+/// ACL, based on the node's own users: reports a client's identity and the names of commands. Users
+/// are made and changed over HTTP, where their secrets are checked and their logins end.
 extension Shard {
     private static var elsewhere: StaticString {
         "ERR users are made with POST /auth/{user} and changed with PATCH /admin/users/{user}"
@@ -33,7 +33,7 @@ extension Shard {
         case "cat": categories(words, into: &out)
         case "genpass": generatePassword(words, into: &out)
         case "log":
-            // A failed login is a line of the node's log.
+            // Failed logins go to the node's log, so ACL LOG is empty.
             if words.count > 2, unsafe words[2].isOption("reset") { return out.ok() }
             out.array(0)
         case "dryrun": unsafe dryRun(session, known, words, into: &out)
@@ -42,7 +42,8 @@ extension Shard {
         }
     }
 
-    /// What the rules of tables and records leave to be said per user: nothing is closed by name.
+    /// A user's ACL rules. They deny nothing by name, because the rules of tables and records
+    /// control access.
     private static func rules(_ name: String) -> String {
         name == "default" ? "nopass ~* &* +@all" : "~* &* +@all"
     }
@@ -104,7 +105,7 @@ extension Shard {
         out.bulk(digits.joined())
     }
 
-    /// Whether a user might send a command. Which records it may touch is decided when it does.
+    /// Whether a user may send a command. Access to records is checked only when the command runs.
     private mutating func dryRun(
         _ session: UnsafeMutablePointer<RESPSession>, _ known: [String], _ words: RESPWords,
         into out: inout RESPWriter

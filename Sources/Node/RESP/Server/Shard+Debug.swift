@@ -31,7 +31,8 @@ extension Shard {
         case ("object", 3): describe(words, context, into: &out)
         case ("populate", 3...5): populate(words, context, into: &out)
         case ("protocol", 3): unsafe showType(words[2], into: &out)
-        // There is always a log, and nothing that could be switched off or packed otherwise.
+        // These do nothing: the log is always on, and the switches and encodings that they set do
+        // not exist here.
         case ("reload", _), ("loadaof", 2), ("set-active-expire", 3),
             ("quicklist-packed-threshold", 3), ("log", 3), ("pause-cron", 3),
             ("set-disable-deny-scripts", 3), ("jmap", 2):
@@ -106,7 +107,7 @@ extension Shard {
 
     // MARK: POPULATE
 
-    /// Makes those of the asked keys that belong to this shard.
+    /// Creates the requested keys that belong to this shard.
     private mutating func populate(
         _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
     ) {

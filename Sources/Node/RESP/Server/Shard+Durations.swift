@@ -5,7 +5,8 @@ import Wire
 
 /// SLOWLOG and LATENCY: commands that took long.
 extension Shard {
-    /// Whether a command is worth two readings of the clock. Those about one key by name take microseconds.
+    /// Whether a command is worth timing, at two clock reads. Simple commands on one key take
+    /// microseconds.
     @inline(__always)
     func isMeasured(_ facts: CommandFacts) -> Bool {
         unsafe !facts.hasOneKey || facts.flags.contains(.walks)
@@ -31,7 +32,7 @@ extension Shard {
         var entry = SlowLog.Entry(
             id: 0, timeS: turn.wallMs / 1000, durationUs: Int64(us),
             words: SlowLog.shortened(Self.withoutSecrets(facts, words)), address: "", name: [])
-        // A command for another shard's client comes without its client.
+        // The client's details are unknown if it is connected to another shard.
         if let line = unsafe resp.pointee.served, let session = unsafe transport.line(line).resp {
             entry.address = unsafe session.pointee.address
             entry.name = unsafe session.pointee.name
@@ -53,7 +54,7 @@ extension Shard {
             case .acl: isHidden = unsafe place > 1 && words[1].isOption("setuser")
             case .hello: if !isHidden, unsafe word.isOption("auth") { hidden = 2 }
             case .config:
-                // The value behind the name of a parameter that may be a secret.
+                // Hide the value of a parameter whose name suggests a secret.
                 let name = unsafe String(decoding: word, as: UTF8.self).lowercased()
                 if !isHidden, place > 1, place % 2 == 0, unsafe words[1].isOption("set"),
                     name.contains("auth") || name.contains("pass") || name == "masteruser"

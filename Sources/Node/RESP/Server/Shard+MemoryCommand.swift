@@ -35,7 +35,7 @@ extension Shard {
                     ? "The records have reached --max-memory: writes are refused, or old records leave.\n"
                     : "There is room: records take less than --max-memory.\n")
         case "malloc-stats": out.error("ERR Stats not supported for the current allocator")
-        // Memory goes back to the machine by itself.
+        // The node returns free memory to the operating system automatically.
         case "purge": out.ok()
         default: help(.memory, into: &out)
         }

@@ -3,7 +3,7 @@ import Machine
 import Synchronization
 import Wire
 
-/// What happens to commands while somebody asks for it: MONITOR shows them, CLIENT PAUSE delays them, and
+/// Optional processing of commands: MONITOR shows them, CLIENT PAUSE delays them, and
 /// `CONFIG SET maxmemory` refuses writes earlier.
 extension Shard {
     enum Care { case carryOut, isAnswered, waits }
@@ -17,7 +17,7 @@ extension Shard {
     ) -> Care {
         let resp = unsafe resp
         if care.contains(.paused), unsafe isPaused(session, facts, words) {
-            // What was copied from the input cannot be tried again.
+            // A command that was copied out of the input cannot be retried.
             if unsafe resp.pointee.mustSend {
                 unsafe resp.pointee.out.error("ERR the node is paused, try again")
                 return .isAnswered
@@ -79,7 +79,7 @@ extension Shard {
             desk.set(.paused, false)
             return false
         }
-        // Who has paused the node has to be able to end it.
+        // The client that paused the node must be able to unpause it.
         if facts.command == .client || facts.command == .info { return false }
         if desk.pausesReads.load(ordering: .relaxed) { return true }
         guard let queue = unsafe session.pointee.queue else { return isPausedWrite(facts, words) }
@@ -105,7 +105,7 @@ extension Shard {
         unsafe state.pointee.blockedClients.add(1, ordering: .relaxed)
     }
 
-    /// When the connections go on that CLIENT PAUSE holds up; nil: there are none.
+    /// When the connections that CLIENT PAUSE delays will resume; nil: there are none.
     var pauseEndsMs: UInt64? {
         mutating get {
             guard unsafe !resp.pointee.paused.isEmpty else { return nil }
@@ -121,7 +121,7 @@ extension Shard {
         unsafe state.pointee.blockedClients.subtract(paused.count, ordering: .relaxed)
         for number in paused {
             let line = transport.line(number)
-            // The connection may have closed, and another may have its place.
+            // The connection may have closed, and another may have taken its slot.
             guard let session = unsafe line.resp, unsafe session.pointee.isPaused else { continue }
             unsafe session.pointee.isPaused = false
             makeRunnable(line)
@@ -149,7 +149,7 @@ extension Shard {
             }
         }
         let until = turn.nowMs &+ UInt64(min(ms, 1 << 50))
-        // A second pause makes the first neither shorter nor milder.
+        // A second pause never shortens the first, and never unpauses reads.
         let isOn = desk.care.contains(.paused)
         let before = isOn ? desk.pausedUntilMs.load(ordering: .relaxed) : 0
         desk.pausedUntilMs.store(max(before, until), ordering: .relaxed)
@@ -240,8 +240,9 @@ extension Shard {
         }
     }
 
-    /// An admin sees every command. Without an `ADMIN_PASSWORD` a connection that has not logged in may
-    /// send MONITOR, and sees the commands of others like it: those of users are about what is theirs.
+    /// An admin sees every command. Without an `ADMIN_PASSWORD` a connection that has not logged in
+    /// may send MONITOR. It sees only the commands of other anonymous connections, because users'
+    /// commands contain their private data.
     mutating func deliverToMonitors(_ words: RESPWords, _ context: RESPContext) {
         let monitors = unsafe resp.pointee.monitors
         for number in monitors {

@@ -11,7 +11,8 @@ struct SlowLog {
 
     static let wordsMax = 32
     static let wordBytesMax = 128
-    /// Entries that are kept whatever `slowlog-max-len` says: 32 words of 160 bytes each.
+    /// The most entries kept, regardless of `slowlog-max-len`. Each has up to 32 words of 160
+    /// bytes.
     private static let entriesMax = 4096
 
     /// The latest first.
@@ -50,7 +51,7 @@ struct SlowLog {
     }
 }
 
-/// When something took long, for LATENCY.
+/// The history of latency spikes, for LATENCY.
 struct Latencies {
     struct Sample: Equatable {
         var timeS: Int64
@@ -65,7 +66,7 @@ struct Latencies {
     mutating func add(_ event: String, _ sample: Sample) {
         longest[event] = max(longest[event] ?? 0, sample.ms)
         var samples = events[event] ?? []
-        // One of each second is kept, the longest.
+        // Only the longest sample of each second is kept.
         if let last = samples.last, last.timeS == sample.timeS {
             samples[samples.count - 1].ms = max(last.ms, sample.ms)
         } else {
@@ -75,7 +76,7 @@ struct Latencies {
         events[event] = samples
     }
 
-    /// How many events were forgotten.
+    /// Removes the named events, or all if none is named. Returns how many were removed.
     mutating func forget(_ names: [String]) -> Int {
         let gone = names.isEmpty ? Array(events.keys) : names.filter { events[$0] != nil }
         for name in gone {

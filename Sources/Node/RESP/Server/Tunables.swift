@@ -1,8 +1,8 @@
 /// Parameters of Redis that `CONFIG SET` takes while the node runs. They hold until it restarts.
 ///
-/// Some say what OBJECT ENCODING, SLOWLOG and LATENCY answer, or bound what Redis clients may write. The
-/// others tune machinery that is not here. Scripts that set a server up send them, so they are taken and
-/// shown, and do nothing; docs/differences-from-redis.md says which.
+/// Some affect the replies of OBJECT ENCODING, SLOWLOG and LATENCY, or limit the writes of Redis
+/// clients. The others tune features that do not exist here. Setup scripts send them, so they are
+/// accepted and shown, but do nothing; docs/differences-from-redis.md says which.
 struct Tunables {
     enum Kind {
         case number(ClosedRange<Int64>)
@@ -77,10 +77,10 @@ struct Tunables {
 
     private var values = Dictionary(uniqueKeysWithValues: all.map { ($0.name, $0.usual) })
 
-    /// Delays that Redis' own tests set. Only who asks for them by name is shown them.
+    /// Delays that Redis' own tests set. They are shown only when requested by name.
     static let hidden = ["key-load-delay", "rdb-key-save-delay"]
 
-    /// Every name with its value, other names included.
+    /// Every name with its value, aliases included.
     var shown: [(String, String)] {
         Self.all.map { ($0.name, values[$0.name] ?? "") }
             + Self.otherNames.sorted { $0.key < $1.key }.map { ($0.key, values[$0.value] ?? "") }
@@ -93,7 +93,7 @@ struct Tunables {
 
     func number(_ name: String) -> Int64 { Int64(values[name] ?? "") ?? 0 }
 
-    /// The value as it is kept, or why it is refused.
+    /// Validates a value. Returns its stored form, or the reason for refusing it.
     static func checked(_ name: String, _ value: String) -> Result<String, Refusal> {
         let name = otherNames[name] ?? name
         guard let parameter = all.first(where: { $0.name == name }) else {

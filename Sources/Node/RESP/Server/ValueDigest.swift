@@ -1,11 +1,11 @@
-/// Forty digits that tell whether two data sets are the same, whatever order their members are kept in.
-/// DEBUG DIGEST answers them; they are not those of Redis.
+/// Forty digits that tell whether two data sets are the same, whatever order their members are kept
+/// in. DEBUG DIGEST returns them; they differ from the digests of Redis.
 struct ValueDigest: Equatable {
     private var words: [UInt64] = [0, 0, 0]
 
     init() {}
 
-    /// Of some bytes.
+    /// The digest of a byte sequence.
     init(_ bytes: some Sequence<UInt8>) {
         words = [0xCBF2_9CE4_8422_2325, 0x9E37_79B9_7F4A_7C15, 0xD6E8_FEB8_6659_FD93]
         for byte in bytes { mix(UInt64(byte)) }
@@ -27,7 +27,7 @@ struct ValueDigest: Equatable {
         }
     }
 
-    /// Adds a part whose place does not matter.
+    /// Adds a part whose order does not matter.
     mutating func add(_ other: ValueDigest) {
         for place in 0..<3 { words[place] = words[place] &+ other.words[place] }
     }

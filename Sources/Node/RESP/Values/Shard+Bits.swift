@@ -22,8 +22,8 @@ extension Shard {
         "ERR bit offset is not an integer or out of range"
     }
 
-    /// The text of a string that is only read: on this shard, or lent by another. Empty where there is
-    /// none; nil when the error has been written. Good until the next text is asked for.
+    /// Looks up a string for reading, on this shard or lent by another. Empty if the key does not
+    /// exist; nil when the error has been written. Valid until the next text is read.
     mutating func lookText(
         _ key: UnsafeRawBufferPointer, _ context: RESPContext, isThere: inout Bool,
         into out: inout RESPWriter
@@ -192,7 +192,7 @@ extension Shard {
             else { return }
             range = asked
         }
-        // A byte that has none of what is looked for is passed over.
+        // Skip whole bytes that do not contain the wanted bit.
         let dull: UInt8 = bit == 1 ? 0 : 255
         var at = range.lowerBound
         while at < range.upperBound {
@@ -204,14 +204,14 @@ extension Shard {
             if Int64(byte >> UInt8(7 - at & 7) & 1) == bit { return out.integer(at) }
             at += 1
         }
-        // Without a given end there are zeros behind the text.
+        // Without an explicit end, the string counts as padded with zeros.
         let goesOn = bit == 0 && words.count < 5 && !range.isEmpty
         out.integer(goesOn ? range.upperBound : -1)
     }
 
     // MARK: BITOP
 
-    /// They are combined in one turn, while other clients wait.
+    /// The sources are combined in one turn, while other clients wait.
     private static var combinedBytesMax: Int { 64 << 20 }
 
     private mutating func combineBits(
@@ -259,7 +259,8 @@ extension Shard {
         unsafe storeResult(result, words[2], context, into: &out)
     }
 
-    /// Stores the result of a command as a string and answers its length. An empty one deletes the key.
+    /// Stores the result of a command as a string and replies with its length. An empty result
+    /// deletes the key.
     private mutating func storeResult(
         _ result: [UInt8], _ key: UnsafeRawBufferPointer, _ context: RESPContext,
         into out: inout RESPWriter
@@ -355,7 +356,7 @@ extension Shard {
         if isRefused { return }
         let text = unsafe record.map { unsafe self.text($0) } ?? noBytes
         let end = text.count
-        // Only the bytes that the fields lie in are looked at, and written.
+        // Only the bytes that contain the fields are read and written.
         let first = work.map { $0.offset >> 3 }.min() ?? 0
         let last = work.map { ($0.offset + $0.field.bits - 1) >> 3 }.max() ?? 0
         let lastWritten =

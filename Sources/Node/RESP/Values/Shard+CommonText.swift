@@ -4,8 +4,8 @@ import Wire
 
 /// LCS: the longest text that two strings have in common, with gaps allowed.
 extension Shard {
-    /// The table for it has a cell for each pair of bytes. This many take some 10 ms, in which the shard
-    /// serves nobody else.
+    /// The LCS table has a cell for each pair of bytes. This many take some 10 ms, in which the
+    /// shard serves nobody else.
     private static var commonCellsMax: Int { 4 << 20 }
 
     mutating func commonText(
@@ -75,8 +75,8 @@ extension Shard {
     }
 }
 
-/// The longest common subsequence of two texts, by the usual table: for each pair of beginnings, how much
-/// they have in common.
+/// The longest common subsequence of two texts, by the usual table: for each pair of prefixes, the
+/// length of their common subsequence.
 private struct CommonText {
     struct Match {
         var one: Int
@@ -106,7 +106,7 @@ private struct CommonText {
 
     var count: Int { Int(table[table.count - 1]) }
 
-    /// The common text, and where its unbroken pieces lie, from the last to the first.
+    /// The common text and the positions of its contiguous matches, from the last to the first.
     func matches() -> ([UInt8], [Match]) {
         var text: [UInt8] = []
         var matches: [Match] = []

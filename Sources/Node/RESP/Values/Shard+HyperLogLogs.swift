@@ -2,7 +2,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// Counting different elements without keeping them: PFADD, PFCOUNT, PFMERGE.
+/// Counts distinct elements without storing them: PFADD, PFCOUNT, PFMERGE.
 extension Shard {
     mutating func hyperLogLog(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
@@ -28,7 +28,7 @@ extension Shard {
                 : "INVALIDOBJ Corrupted HLL object detected")
     }
 
-    /// The estimate that a text is; nil when the error has been written.
+    /// Parses a string as a HyperLogLog; nil when the error has been written.
     private func estimate(
         _ text: UnsafeRawBufferPointer, into out: inout RESPWriter
     ) -> HyperLogLog? {
@@ -68,7 +68,7 @@ extension Shard {
         if unsafe store(&one, words[1], context, into: &out) { out.integer(1) }
     }
 
-    /// Works the estimate out once after each change: like Redis, it is then kept in the value.
+    /// Computes the estimate once after each change, and caches it in the value, as Redis does.
     private mutating func countEstimate(
         _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
     ) {
@@ -81,8 +81,8 @@ extension Shard {
         guard let one = unsafe estimate(text, into: &out) else { return }
         let count = one.estimate
         out.integer(Int64(count))
-        // Inside a transaction a command that only reads writes nothing. Who may not change the key
-        // learns the number all the same.
+        // The count is not cached inside a transaction, where a read must not write. A client that
+        // may not change the key still gets the count.
         guard !context.isHolding, unsafe !resp.pointee.isInTransaction,
             unsafe mayOverwrite(words[1], context),
             unsafe store.keyspace.get(
@@ -99,10 +99,10 @@ extension Shard {
         }
     }
 
-    /// They are united in one turn, while other clients wait.
+    /// The HyperLogLogs are merged in one turn, while other clients wait.
     private static var unitedEstimatesMax: Int { 1024 }
 
-    /// All estimates that a command names, as one; nil when the error has been written.
+    /// Merges all HyperLogLogs that a command names; nil when the error has been written.
     private mutating func unite(
         _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
     ) -> HyperLogLog? {
@@ -160,7 +160,7 @@ extension Shard {
         }
     }
 
-    /// PFSELFTEST: whether the estimates are as near as they should be.
+    /// PFSELFTEST: checks that the estimates are accurate enough.
     private func testEstimates(into out: inout RESPWriter) {
         var one = HyperLogLog()
         var next = 10

@@ -2,7 +2,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// Places on earth, which are members of a sorted set: GEOADD, GEOSEARCH and their like.
+/// Geographic positions, stored as members of a sorted set: GEOADD, GEOSEARCH and their like.
 extension Shard {
     mutating func places(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
@@ -79,7 +79,7 @@ extension Shard {
         guard (words.count - first) % 3 == 0, !(onlyNew && onlyThere) else {
             return out.error(Self.syntaxError)
         }
-        // Carried out as the ZADD that it is.
+        // GEOADD runs as the equivalent ZADD.
         var added = [Array("zadd".utf8)]
         for place in 1..<first { unsafe added.append(Array(words[place])) }
         for place in stride(from: first, to: words.count, by: 3) {
@@ -159,7 +159,7 @@ extension Shard {
         var isAscending: Bool? = nil
         var count = 0
         var isAny = false
-        /// The word that names the key to store in.
+        /// The position of the destination key among the words.
         var target: Int? = nil
         var storesDistance = false
     }
@@ -178,7 +178,7 @@ extension Shard {
         let source = unsafe words[command == .geosearchstore ? 2 : 1]
         guard let members = unsafe lookSource(source, .sortedSet, context, into: &out)
         else { return }
-        // Another shard lends a set, too: other commands take it for a sorted set.
+        // Another shard may have lent a plain set, which other commands accept as a sorted set.
         guard members.kind == .sortedSet else { return out.error(Self.wrongType) }
         guard
             let search = placeSearch(command, words, members, into: &out)
@@ -291,12 +291,13 @@ extension Shard {
         return true
     }
 
-    /// The place of a member; false when there is none, and the error has been written.
+    /// Centers the search on a member. False: the member does not exist, and the error has been
+    /// written.
     private func center(
         _ name: UnsafeRawBufferPointer, _ members: Members, _ search: inout PlaceSearch,
         into out: inout RESPWriter
     ) -> Bool {
-        // Without a key the options are still looked at.
+        // The options are validated even if the key does not exist.
         if members.isEmpty { return true }
         guard let score = unsafe members.score(of: name) else {
             out.error("ERR could not decode requested zset member")
@@ -391,7 +392,7 @@ extension Shard {
         return isWhole(search, command, isSearch, words, into: &out) ? search : nil
     }
 
-    /// Whether the options belong together; if not, the error has been written.
+    /// Whether the options are compatible; if not, the error has been written.
     private func isWhole(
         _ search: PlaceSearch, _ command: RESPCommand, _ isSearch: Bool, _ words: RESPWords,
         into out: inout RESPWriter

@@ -3,8 +3,8 @@ import Keyspace
 import Machine
 import Wire
 
-/// SORT and SORT_RO: the elements of a list, a set or a sorted set in an order, or what other keys say
-/// of them.
+/// SORT and SORT_RO: sort a list, a set or a sorted set, and return its elements or the values of
+/// keys derived from them.
 extension Shard {
     mutating func sort(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
@@ -132,7 +132,7 @@ extension Shard {
             } else if let weight {
                 guard let number = unsafe weight.withUnsafeBytes({ unsafe RESPNumber.double($0) })
                 else {
-                    // An empty text is nothing to C, which makes 0 of it.
+                    // C parses an empty string as 0.
                     guard weight.isEmpty else {
                         out.error("ERR One or more scores can't be converted into double")
                         return nil
@@ -171,7 +171,8 @@ extension Shard {
         return nil
     }
 
-    /// What a pattern stands for: a string, or a field of a hash. nil when the error has been written.
+    /// Looks up the value that a pattern names: a string, or a field of a hash. nil when the error
+    /// has been written.
     private mutating func look(
         _ pattern: SortPattern, _ element: [UInt8], _ context: RESPContext,
         into out: inout RESPWriter
@@ -250,7 +251,7 @@ extension Shard {
 
     // MARK: With keys on several shards
 
-    /// Whether a command looks at keys that its elements name, which may lie anywhere.
+    /// Whether BY or GET reads keys derived from the elements. Those keys may be on any shard.
     func sortsByOtherKeys(_ words: RESPWords) -> Bool {
         for place in 2..<max(2, words.count - 1)
         where unsafe words[place].isOption("by") || words[place].isOption("get") {
@@ -259,9 +260,9 @@ extension Shard {
         return false
     }
 
-    /// The elements are fetched first, then the keys they name, and the shard of the key to store in, or
-    /// else of the first one, sorts. The named keys are not locked: they are not known when locks are
-    /// taken.
+    /// The elements are fetched first, then the keys they name. The shard of the STORE key sorts,
+    /// or that of the source key if there is no STORE. The named keys are not locked: they are not
+    /// known when locks are taken.
     mutating func sendSorting(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
@@ -363,7 +364,8 @@ extension Shard {
     }
 }
 
-/// What one SORT may still look up and copy. It runs in one turn, while other clients wait.
+/// The remaining lookups and copied bytes of one SORT. The command runs in one turn, while other
+/// clients wait.
 struct SortBudget {
     /// The most elements, and the most lookups by BY and GET.
     static let countMax = 100_000
@@ -381,7 +383,7 @@ struct SortBudget {
     }
 }
 
-/// What SORT is asked for.
+/// The options of SORT.
 struct Sorting {
     var isDescending = false
     var isText = false
@@ -389,7 +391,7 @@ struct Sorting {
     var count: Int64 = -1
     var by: SortPattern? = nil
     var gets: [SortPattern] = []
-    /// The word that names the key to store in.
+    /// The position of the destination key among the words.
     var target: Int? = nil
 }
 
@@ -425,9 +427,9 @@ struct SortPattern {
     }
 }
 
-/// How a number of elements is to be sorted, and which of them are wanted.
+/// How to sort the elements, and which range of them to return.
 struct SortOrder {
-    /// They stay in the order they have: `BY` a text without a star.
+    /// The elements keep their order: the `BY` pattern has no star.
     let isKept: Bool
     let isText: Bool
     let by: SortPattern?
@@ -442,7 +444,7 @@ struct SortOrder {
         var isText = asked.isText
         var by = asked.by
         if isKept, isSet, asked.target != nil {
-            // A set has no order of its own, and what is stored should not depend on chance.
+            // A set has no order of its own, and the stored result should be deterministic.
             (isKept, isText, by) = (false, true, nil)
         }
         (self.isKept, self.isText, self.by) = (isKept, isText, by)

@@ -1,8 +1,8 @@
-/// What a command's syntax line says, as COMMAND DOCS tells it: a tree of arguments.
+/// A command's syntax line, parsed into the tree of arguments that COMMAND DOCS returns.
 ///
-/// The line is what people read (`key value [NX|XX] [EX seconds|KEEPTTL]`), and the only source:
-/// brackets are optional, bars choose, capitals are words to be typed, the rest are names of what is
-/// to be put there, and `name [name ...]` is one or more.
+/// The readable line (`key value [NX|XX] [EX seconds|KEEPTTL]`) is the only source. Brackets mark
+/// optional parts and bars separate alternatives. Words in capitals are keywords, and other words
+/// are placeholders. `name [name ...]` means one or more.
 public struct CommandArgument: Equatable, Sendable {
     public enum Kind: String, Sendable {
         case string, integer, double, key, pattern
@@ -14,7 +14,7 @@ public struct CommandArgument: Equatable, Sendable {
 
     public var name: String
     public var kind: Kind
-    /// The word that comes before it, or that it is.
+    /// The keyword before the argument, or the argument itself if it is only a keyword.
     public var token: String? = nil
     public var isOptional = false
     public var isMultiple = false
@@ -49,7 +49,7 @@ public struct CommandArgument: Equatable, Sendable {
                 }
                 if rest.starts(with: Array("...".utf8)) {
                     at += 3
-                    // Marked by the bracket around it.
+                    // The parser of the enclosing bracket marks the repetition.
                     arguments.append(CommandArgument(name: "...", kind: .pureToken))
                     continue
                 }
@@ -76,7 +76,7 @@ public struct CommandArgument: Equatable, Sendable {
             return String(decoding: text[start..<at], as: UTF8.self)
         }
 
-        /// A word to be typed, a name, or a word and the names that belong to it.
+        /// Parses a keyword, a placeholder, or a keyword with its placeholders.
         private mutating func choice() -> CommandArgument {
             let word = word()
             guard CommandArgument.isToken(word) else {
@@ -120,7 +120,7 @@ public struct CommandArgument: Equatable, Sendable {
                 }
                 return
             }
-            // `a b [a b ...]`: what stands before is meant once or more.
+            // `a b [a b ...]`: the arguments before the bracket occur once or more.
             let repeated = inner.count - 1
             guard repeated > 0, arguments.count >= repeated else { return }
             if repeated == 1 {

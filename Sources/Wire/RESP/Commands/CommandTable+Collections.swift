@@ -1,4 +1,4 @@
-/// Rows about hashes, sets and sorted sets, and about lists that are waited for.
+/// Rows for hashes, sets, sorted sets and blocking list commands.
 extension CommandTable {
     static let hashes: [CommandRow] = [
         CommandRow(

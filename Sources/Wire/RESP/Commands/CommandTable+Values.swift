@@ -1,4 +1,4 @@
-/// Rows about what Redis keeps in strings and sorted sets: bits, estimates, places on earth.
+/// Rows for types that Redis keeps in strings and sorted sets: bitmaps, HyperLogLogs, geo indexes.
 extension CommandTable {
     static let bits: [CommandRow] = [
         CommandRow(

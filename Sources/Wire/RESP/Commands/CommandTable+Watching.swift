@@ -1,4 +1,4 @@
-/// Rows about watching a server: its slow commands, its memory, its users.
+/// Rows for monitoring a server: its slow commands, its memory, its users.
 extension CommandTable {
     private static let ownerFlags: CommandFlags = [.admin, .loading, .stale, .adminOnly]
     private static let anyFlags: CommandFlags = [.loading, .stale]

@@ -21,7 +21,7 @@ public enum CommandTable {
         uniqueKeysWithValues: rows.compactMap { row in row.command.map { ($0, row) } })
 }
 
-/// What carrying out a command looks at for each request, as plain data.
+/// The properties of a command that each request needs, as plain data.
 public struct CommandFacts: BitwiseCopyable, Sendable {
     public let command: RESPCommand
     public let arity: Int16
@@ -29,7 +29,7 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
     public let firstKey: Int8
     public let lastKey: Int8
     public let keyStep: Int8
-    /// The argument that says how many keys follow it; 0 is none, -1 a key behind the word STORE.
+    /// The index of the key count argument. 0: there is none. -1: a key may follow STORE.
     public let countAt: Int8
     /// Its row in the table.
     public let number: UInt16
@@ -40,7 +40,7 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
         arity >= 0 ? count == Int(arity) : count >= -Int(arity)
     }
 
-    /// One key at a fixed place: what most commands are.
+    /// Whether the command has exactly one key at a fixed index, as most do.
     @inlinable @inline(__always)
     public var hasOneKey: Bool { firstKey != 0 && firstKey == lastKey && countAt == 0 }
 
@@ -48,8 +48,7 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
     @inlinable
     public var hasKeys: Bool { firstKey != 0 || countAt != 0 }
 
-    /// Which words of a command are keys. Where it says that there are more than were sent, those that
-    /// were.
+    /// The indices of a command's keys. A key count that is too large is clamped to the words sent.
     public func keys(_ words: RESPWords) -> KeyPlaces {
         guard countAt != 0 else {
             let last = lastKey < 0 ? words.count + Int(lastKey) : Int(lastKey)
@@ -66,7 +65,7 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
 }
 
 extension CommandFacts {
-    /// The place of the key that `STORE key` or `STOREDIST key` names; 0: there is none. The last counts.
+    /// The index of the key in the last `STORE key` or `STOREDIST key`; 0 if there is none.
     private func stored(_ words: RESPWords) -> Int {
         var place = 2
         var found = 0
@@ -99,9 +98,9 @@ extension UnsafeRawBufferPointer {
     }
 }
 
-/// The places of a command's keys among its words, in their order.
+/// The indices of a command's keys among its words, in order.
 public struct KeyPlaces: Sequence, IteratorProtocol, BitwiseCopyable, Sendable {
-    /// One that stands before the others; 0 is none.
+    /// The index of a separate key that precedes the others; 0 if there is none.
     var before = 0
     var place: Int
     public let last: Int
@@ -119,7 +118,7 @@ public struct KeyPlaces: Sequence, IteratorProtocol, BitwiseCopyable, Sendable {
         return place
     }
 
-    /// The same from a place on.
+    /// The key indices from `other` on.
     public func dropped(before other: Int) -> KeyPlaces {
         var rest = self
         if rest.before < other { rest.before = 0 }
@@ -128,8 +127,8 @@ public struct KeyPlaces: Sequence, IteratorProtocol, BitwiseCopyable, Sendable {
     }
 }
 
-/// From a name as it was sent to a command, in a few instructions: the names, folded to lower case
-/// and packed into two words, in a small open table.
+/// Finds a command by name in a few instructions. Names are folded to lower case, packed into two
+/// words and kept in a small open-addressing table.
 ///
 /// A handle: the memory lives as long as the process, and every shard has a copy of the pointer.
 @safe
@@ -141,7 +140,7 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
     }
 
     private static let entriesCount = 512
-    /// Names too long to be packed: their entries lie behind the table.
+    /// Names too long to be packed. Their entries follow the table.
     private static let longNames: [(name: StaticString, command: RESPCommand)] = [
         ("georadiusbymember", .georadiusbymember),
         ("georadiusbymember_ro", .georadiusbymemberRO),
@@ -203,7 +202,7 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
         return Int(truncatingIfNeeded: mixed >> 40) & (entriesCount - 1)
     }
 
-    /// Names have 1 to 16 letters; how many stands in the last byte, where the sixteenth would be.
+    /// Names have 1 to 16 letters. For fewer than 16, the last byte holds the length.
     @inline(__always)
     private static func pack(_ name: UnsafeRawBufferPointer) -> (low: UInt64, high: UInt64)? {
         guard name.count > 0, name.count <= 16 else { return nil }
@@ -223,7 +222,8 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
         return low == 0 ? nil : (low, high)
     }
 
-    /// Nearly all names fit into one word, which is read in two loads that overlap and folded whole.
+    /// Nearly all names fit into one word, which is read in two loads that overlap and folded
+    /// whole.
     @inline(__always)
     private static func packShort(
         _ name: UnsafeRawBufferPointer
@@ -242,7 +242,7 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
             word |= UInt64(middle) &<< UInt64((count &>> 1) &* 8)
             word |= UInt64(last) &<< UInt64((count &- 1) &* 8)
         }
-        // The top bit of each byte tells, after the sum, whether the byte reached a letter.
+        // After each addition, the top bit of a byte shows whether the byte reaches that bound.
         let ones: UInt64 = 0x0101_0101_0101_0101
         let low = word & (0x7F &* ones)
         let fromA = low &+ 0x3F &* ones

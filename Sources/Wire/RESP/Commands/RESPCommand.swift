@@ -28,7 +28,7 @@ public enum RESPCommand: String, CaseIterable, Sendable, BitwiseCopyable {
     case zpopmin, zpopmax, zmpop, zrandmember, zscan, zremrangebyrank, zremrangebyscore
     case zremrangebylex, zunion, zunionstore, zinter, zinterstore, zintercard, zdiff, zdiffstore
     case bzpopmin, bzpopmax, bzmpop
-    // Places on earth.
+    // Geospatial indexes.
     case geoadd, geodist, geohash, geopos, geosearch, geosearchstore, georadius, georadiusbymember
     case georadiusRO = "georadius_ro"
     case georadiusbymemberRO = "georadiusbymember_ro"
@@ -51,25 +51,25 @@ public enum RESPCommand: String, CaseIterable, Sendable, BitwiseCopyable {
 }
 
 extension RESPCommand {
-    /// Whether it carries out further commands, which its script decides.
+    /// Whether the command runs a script, which may call further commands.
     public var runsScript: Bool {
         switch self {
         case .eval, .evalRO, .evalsha, .evalshaRO, .fcall, .fcallRO: true
         default: false
         }
     }
-    /// Whether it names a script by the digits of its text.
+    /// Whether the command names a script by its SHA-1 digest.
     public var namesScript: Bool { self == .evalsha || self == .evalshaRO }
     public var mayWriteByScript: Bool { self == .eval || self == .evalsha || self == .fcall }
 }
 
-/// What a command is known to do; the names are Redis' own, as COMMAND tells them.
+/// The flags of a command. The names are those that Redis' COMMAND returns.
 public struct CommandFlags: OptionSet, Sendable, BitwiseCopyable {
     public let rawValue: UInt32
 
     @inlinable public init(rawValue: UInt32) { self.rawValue = rawValue }
 
-    // Computed, so that the node needs no call to ask for one.
+    // These are computed properties, so that reading one needs no function call.
     @inlinable public static var write: CommandFlags { CommandFlags(rawValue: 1 << 0) }
     @inlinable public static var readonly: CommandFlags { CommandFlags(rawValue: 1 << 1) }
     @inlinable public static var denyoom: CommandFlags { CommandFlags(rawValue: 1 << 2) }
@@ -84,22 +84,22 @@ public struct CommandFlags: OptionSet, Sendable, BitwiseCopyable {
     @inlinable public static var noAsyncLoading: CommandFlags { CommandFlags(rawValue: 1 << 11) }
     @inlinable public static var allowBusy: CommandFlags { CommandFlags(rawValue: 1 << 12) }
     @inlinable public static var skipSlowlog: CommandFlags { CommandFlags(rawValue: 1 << 13) }
-    /// Not a flag of Redis' list: it may empty, stall or lay bare the whole server.
+    /// Not a Redis flag: the command may empty, stall or expose the whole server.
     @inlinable public static var dangerous: CommandFlags { CommandFlags(rawValue: 1 << 14) }
-    /// Its client waits for what is not there yet.
+    /// The command may block its client until data is available.
     @inlinable public static var blocking: CommandFlags { CommandFlags(rawValue: 1 << 17) }
-    /// Where its keys stand follows from one of its arguments.
+    /// The positions of the keys depend on an argument.
     @inlinable public static var movablekeys: CommandFlags { CommandFlags(rawValue: 1 << 18) }
     /// Not a flag of Redis' list: only the admin may use it or, on a node without an
     /// `ADMIN_PASSWORD`, a connection from the same machine that has not sent AUTH.
     @inlinable public static var adminOnly: CommandFlags { CommandFlags(rawValue: 1 << 15) }
-    /// Likewise: it may look at all of a long list, or of a long JSON string.
+    /// Not a Redis flag: the command may scan a whole long list or long JSON string.
     @inlinable public static var walks: CommandFlags { CommandFlags(rawValue: 1 << 16) }
 
-    /// Likewise: with `--scripts everyone` it is for everybody, even if it is `adminOnly`.
+    /// Not a Redis flag: `--scripts everyone` opens the command to all, even if it is `adminOnly`.
     @inlinable public static var scripting: CommandFlags { CommandFlags(rawValue: 1 << 19) }
 
-    /// Those that COMMAND tells, in its order.
+    /// The flags that COMMAND reports, in the order of its reply.
     public static let named: [(flag: CommandFlags, name: StaticString)] = [
         (.write, "write"), (.readonly, "readonly"), (.denyoom, "denyoom"), (.admin, "admin"),
         (.pubsub, "pubsub"), (.noscript, "noscript"), (.blocking, "blocking"),
@@ -110,24 +110,24 @@ public struct CommandFlags: OptionSet, Sendable, BitwiseCopyable {
     ]
 }
 
-/// Which arguments are keys: from the first to the last (negative: counted from the end), each
-/// `step`th. Zeros: none is.
+/// The key arguments: every `step`th from `first` to `last`. A negative `last` counts from the end.
+/// All zeros means no keys.
 public struct CommandKeys: Equatable, Sendable, BitwiseCopyable {
     public var first: Int
     public var last: Int
     public var step: Int
-    /// The argument that says how many keys follow it; 0 is none. -1: one more key may follow the word
-    /// STORE.
+    /// The argument that says how many keys follow it; 0 is none. -1: one more key may follow the
+    /// word STORE.
     public var countAt = 0
 
-    /// The first argument, and one behind the word STORE or STOREDIST, if there is any.
+    /// The first argument, and the key after an optional STORE or STOREDIST.
     public static let oneAndStored = CommandKeys(first: 1, last: 1, step: 1, countAt: -1)
     /// All but the first argument.
     public static let fromSecond = CommandKeys(first: 2, last: -1, step: 1)
     public static let none = CommandKeys(first: 0, last: 0, step: 0)
     public static let counted = CommandKeys(first: 0, last: 0, step: 0, countAt: 1)
     public static let countedThird = CommandKeys(first: 0, last: 0, step: 0, countAt: 2)
-    /// One that is written, and as many as the next argument says.
+    /// A destination key, then a count and that many keys.
     public static let oneAndCounted = CommandKeys(first: 1, last: 1, step: 1, countAt: 2)
     /// All but the last argument.
     public static let allButLast = CommandKeys(first: 1, last: -2, step: 1)
@@ -135,10 +135,10 @@ public struct CommandKeys: Equatable, Sendable, BitwiseCopyable {
     public static let two = CommandKeys(first: 1, last: 2, step: 1)
     public static let all = CommandKeys(first: 1, last: -1, step: 1)
     public static let pairs = CommandKeys(first: 1, last: -1, step: 2)
-    /// Of a subcommand: the argument after its name.
+    /// For a subcommand: the key is the argument after the subcommand's name.
     public static let second = CommandKeys(first: 2, last: 2, step: 1)
 
-    /// The place of the last key in a command of this many arguments, its name counted.
+    /// The index of the last key in a command of `count` words, including its name.
     @inlinable
     public func end(_ count: Int) -> Int { last < 0 ? count + last : last }
 }
@@ -150,12 +150,12 @@ public enum CommandGroup: String, CaseIterable, Sendable {
     case pubsub, transactions, scripting, connection, server, cluster
 }
 
-/// All that is known of a command, once. Parsing, COMMAND and its subcommands, the command line's
-/// hints and help, and docs/commands.md read it.
+/// The single description of a command. Parsing, COMMAND and its subcommands, the command line's
+/// hints and help, and docs/commands.md all use it.
 public struct CommandRow: Sendable {
     /// nil: a subcommand.
     public let command: RESPCommand?
-    /// In lower case; a subcommand's is its own alone.
+    /// In lower case. A subcommand's name does not include its parent's.
     public let name: String
     /// The number of words, including the name. -N means at least N.
     public let arity: Int
@@ -209,7 +209,7 @@ public struct CommandRow: Sendable {
     /// Whether a command of `count` arguments, its name counted, is well formed.
     public func takes(_ count: Int) -> Bool { arity >= 0 ? count == arity : count >= -arity }
 
-    /// The categories ACL rules know a command by.
+    /// The command's ACL categories.
     public var categories: [String] {
         var names: [String] = []
         switch group {

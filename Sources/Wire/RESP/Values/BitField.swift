@@ -1,4 +1,4 @@
-/// A number of some bits in the middle of a text, as BITFIELD reads and writes it: the highest bit first.
+/// An integer field within a string, as BITFIELD reads and writes it: highest bit first.
 public struct BitField: Equatable, Sendable {
     public enum Overflow: Sendable { case wrap, saturate, fail }
 
@@ -25,14 +25,14 @@ public struct BitField: Equatable, Sendable {
 
     private var mask: UInt64 { bits == 64 ? .max : 1 << UInt64(bits) - 1 }
 
-    /// What the lowest bits of a word are as this kind of number.
+    /// Interprets the lowest bits of a word as this integer type.
     private func number(_ word: UInt64) -> Int64 {
         let low = word & mask
         guard isSigned, low >> UInt64(bits - 1) == 1 else { return Int64(bitPattern: low) }
         return Int64(bitPattern: low | ~mask)
     }
 
-    /// Reads the number that begins at a bit. Behind the end of the text are zeros.
+    /// Reads the number at a bit offset. Bits past the end of the text read as zero.
     public func read(_ text: some RandomAccessCollection<UInt8>, at bit: Int) -> Int64 {
         var word: UInt64 = 0
         let count = text.count
@@ -54,7 +54,7 @@ public struct BitField: Equatable, Sendable {
         }
     }
 
-    /// The sum of a number and an increment; nil: it does not fit, and is not to be stored.
+    /// Adds an increment. nil means that the sum overflows and must not be stored.
     public func sum(_ value: Int64, _ increment: Int64, _ overflow: Overflow) -> Int64? {
         let most = isSigned ? Int64(bitPattern: mask >> 1) : Int64(bitPattern: mask)
         let least = isSigned ? -most - 1 : 0
@@ -67,7 +67,7 @@ public struct BitField: Equatable, Sendable {
         }
     }
 
-    /// A number that a client sets. One without a sign is taken as such.
+    /// Fits a client's value into the field. An unsigned field treats the value as unsigned.
     public func fitted(_ value: Int64, _ overflow: Overflow) -> Int64? {
         guard !isSigned, value < 0 else { return sum(value, 0, overflow) }
         // As an unsigned number it is larger than any that fits.

@@ -2,8 +2,8 @@ import Glibc
 
 /// A place on earth as a number of 52 bits, whose first bits name a rectangle that the place is in.
 ///
-/// The bits of longitude and latitude alternate, longitude first. Redis keeps the number as the score of
-/// a sorted set, so places that are near each other mostly lie together.
+/// The bits of longitude and latitude alternate, longitude first. Redis keeps the number as the
+/// score of a sorted set, so nearby places usually have close scores.
 public struct Geohash: Equatable, Sendable {
     /// Longitudes and latitudes of this map: the poles are not on it.
     public static let longitudes = -180.0...180.0
@@ -94,7 +94,7 @@ public struct Geohash: Equatable, Sendable {
         return bits
     }
 
-    /// The scores of all places in this rectangle: from the first to before the second.
+    /// The half-open range of scores of all places in this rectangle.
     var scores: Range<Double> {
         let shift = UInt64(2 * (Self.stepsMax - steps))
         return Double(bits << shift)..<Double((bits + 1) << shift)
@@ -127,7 +127,7 @@ public struct Geohash: Equatable, Sendable {
             y: (y &+ UInt64(bitPattern: Int64(north))) & mask)
     }
 
-    /// The eleven letters that other programs know a place by. Their map reaches to the poles.
+    /// The standard geohash of eleven letters. Its latitude range includes the poles.
     public static func text(of point: Point) -> String {
         let letters = Array("0123456789bcdefghjkmnpqrstuvwxyz")
         let bits = Geohash(point, steps: stepsMax, latitudes: -90...90).bits
@@ -167,8 +167,8 @@ public struct GeoShape: Sendable {
         }
     }
 
-    /// The scores to look at, in the order in which Redis answers: at most nine rectangles that cover
-    /// the shape.
+    /// The scores to look at, in the order in which Redis answers: at most nine rectangles that
+    /// cover the shape.
     public var scores: [Range<Double>] {
         let (halfWidthM, halfHeightM, reachM) =
             switch extent {
@@ -180,7 +180,7 @@ public struct GeoShape: Sendable {
                 )
             }
         let up = degrees(halfHeightM / earthRadiusM)
-        // A degree is shorter towards the pole, where the shape needs more of them.
+        // A degree of longitude is shorter towards the pole, so the shape spans more degrees there.
         let farther = center.latitude < 0 ? center.latitude - up : center.latitude + up
         let aside = degrees(halfWidthM / earthRadiusM / cos(radians(farther)))
         let wanted = Geohash.Area(

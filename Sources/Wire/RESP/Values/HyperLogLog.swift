@@ -1,8 +1,7 @@
 import Glibc
 
-/// An estimate of how many different elements were added, in the bytes that Redis keeps it in: a head of
-/// 16 bytes, then 16384 registers, each with the longest run of zeros that the hashes of its elements
-/// showed.
+/// Estimates the number of distinct elements, in Redis' byte format: a 16-byte head, then 16384
+/// registers. Each register holds the longest run of zeros in the hashes of its elements.
 ///
 /// ```
 /// "HYLL" · u8 form · 3 unused · u64 the last estimate; its highest bit says that it no longer holds
@@ -20,19 +19,19 @@ public struct HyperLogLog {
     private static let runMax = 50
     private static let staleBit: UInt64 = 1 << 63
 
-    /// Why bytes are no estimate.
+    /// Why bytes are not a valid HyperLogLog.
     public enum Damage: Error { case otherValue, corrupted }
 
     public private(set) var registers: [UInt8]
     public private(set) var isDense = false
-    /// What the head said, which stays there after it has ceased to hold.
+    /// The estimate cached in the head. It stays there even when it is stale.
     private var lastEstimate: UInt64 = 0
 
     public init() { registers = Array(repeating: 0, count: Self.registersCount) }
 
     // MARK: Reading
 
-    /// Whether a value has the head of an estimate, and the length that its form asks for.
+    /// Whether a value has a HyperLogLog head and the right length for its form.
     public static func isOne(_ bytes: UnsafeRawBufferPointer) -> Bool {
         guard bytes.count >= headBytes, unsafe bytes[0] == 0x48, unsafe bytes[1] == 0x59,
             unsafe bytes[2] == 0x4C, unsafe bytes[3] == 0x4C, unsafe bytes[4] <= 1
@@ -81,7 +80,7 @@ public struct HyperLogLog {
             } else if first & 0x40 == 0 {
                 body(Int(first & 63) + 1, 0)
             } else {
-                // A second byte that is missing makes a run that no estimate has.
+                // A missing second byte produces an impossibly long run.
                 let second = at < bytes.count ? unsafe Int(bytes[at]) : registersCount
                 at += 1
                 body((Int(first & 63) << 8 | second) + 1, 0)
@@ -89,7 +88,7 @@ public struct HyperLogLog {
         }
     }
 
-    /// The estimate that is kept in the head, if it still holds.
+    /// The estimate cached in the head, unless it is stale.
     public static func keptEstimate(_ bytes: UnsafeRawBufferPointer) -> UInt64? {
         guard bytes.count >= headBytes else { return nil }
         let kept = unsafe head(of: bytes)
@@ -193,7 +192,7 @@ public struct HyperLogLog {
 
     // MARK: Writing
 
-    /// The bytes to keep. `estimate` is what they say of themselves; nil: that it has to be worked out.
+    /// The bytes to store. `estimate` is cached in the head; nil marks the cache as stale.
     public mutating func written(estimate: UInt64? = nil) -> [UInt8] {
         if !isDense, let sparse = sparse { return head(1, estimate) + sparse }
         isDense = true
