@@ -7,7 +7,7 @@ public struct Members: Sendable {
     public let me: Origin
     /// A member is taken for dead after this time without a message.
     public let silenceMaxMs: Int64
-    private var heardMs: [Origin: Int64] = [:]
+    private var lastReceivedMs: [Origin: Int64] = [:]
 
     public init(_ me: Origin, silenceMaxMs: Int64) {
         self.me = me
@@ -15,25 +15,25 @@ public struct Members: Sendable {
     }
 
     public mutating func add(_ origin: Origin, at now: Int64) {
-        if origin != me { heardMs[origin] = now }
+        if origin != me { lastReceivedMs[origin] = now }
     }
 
-    public mutating func remove(_ origin: Origin) { heardMs[origin] = nil }
+    public mutating func remove(_ origin: Origin) { lastReceivedMs[origin] = nil }
 
     /// Records a message from a member. A removed member stays removed.
     public mutating func heard(_ origin: Origin, at now: Int64) {
-        if let last = heardMs[origin] { heardMs[origin] = max(last, now) }
+        if let last = lastReceivedMs[origin] { lastReceivedMs[origin] = max(last, now) }
     }
 
     public func isAlive(_ origin: Origin, at now: Int64) -> Bool {
-        origin == me || heardMs[origin].map { now - $0 <= silenceMaxMs } ?? false
+        origin == me || lastReceivedMs[origin].map { now - $0 <= silenceMaxMs } ?? false
     }
 
     /// The living member with the highest score for this group. When one dies its groups go to others,
     /// and no other group moves.
     public func home(ofGroup group: UInt8, at now: Int64) -> Origin {
         var best = me
-        for origin in heardMs.keys where isAlive(origin, at: now) {
+        for origin in lastReceivedMs.keys where isAlive(origin, at: now) {
             if Members.score(group, origin) > Members.score(group, best) { best = origin }
         }
         return best

@@ -82,7 +82,7 @@ public final class EngineLink {
     private var phase = Phase.away(untilMs: 0)
     private var phaseSinceMs: UInt64 = 0
     private var reconnectMs = reconnectMsMin
-    private var heardMs: UInt64 = 0
+    private var lastReceivedMs: UInt64 = 0
     /// When a PING was sent on a silent connection; 0 if none is unanswered.
     private var askedMs: UInt64 = 0
 
@@ -271,7 +271,7 @@ public final class EngineLink {
         switch phase {
         case .away(let untilMs): due = min(due, untilMs)
         case .greeting, .confirming: due = min(due, phaseSinceMs + Self.connectWaitMs)
-        case .open: due = min(due, max(heardMs, askedMs) + Self.quietMs)
+        case .open: due = min(due, max(lastReceivedMs, askedMs) + Self.quietMs)
         }
         return due
     }
@@ -293,7 +293,7 @@ public final class EngineLink {
             let progress = socket!.proceed(
                 canRead: seen & ~Int16(POLLOUT) != 0, canWrite: seen & Int16(POLLOUT) != 0)
             // Process the data that arrived before the connection closed.
-            hear()
+            readSocket()
             if case .closed(let why) = progress, socket != nil { lose(why: why) }
         }
         return both[0].revents != 0
@@ -311,7 +311,7 @@ public final class EngineLink {
             // Count from the PING, because the caller may not have polled for a long time.
             if askedMs > 0, nowMs >= askedMs + Self.quietMs {
                 lose(why: "the engine does not answer")
-            } else if askedMs == 0, nowMs >= heardMs + Self.quietMs {
+            } else if askedMs == 0, nowMs >= lastReceivedMs + Self.quietMs {
                 askedMs = nowMs
                 NATSWriter.ping(to: &socket!.output)
             }
@@ -392,13 +392,13 @@ public final class EngineLink {
     }
 
     /// Reads all whole frames that are there.
-    private func hear() {
+    private func readSocket() {
         while socket != nil {
             switch socket!.look(NATSFrame.parse) {
             case .needMore: return
             case .violation: return lose(why: "what answers there is no NATS server")
             case .frame(let frame, let byteCount):
-                heardMs = nowMs
+                lastReceivedMs = nowMs
                 askedMs = 0
                 take(frame)
                 socket?.use(byteCount)

@@ -26,7 +26,7 @@ import Invariant
     @safe private struct State {
         var handle: OpaquePointer
         var phase = Phase.handshake
-        var saidGoodbye = false
+        var hasSentCloseNotify = false
         /// Received bytes that OpenSSL has not read yet. The session's owner owns the memory.
         var input: UnsafePointer<UInt8>?
         var inputCount = 0
@@ -272,14 +272,14 @@ import Invariant
     /// A peer that sends no more may still read.
     public var canWrite: Bool {
         unsafe (state.pointee.phase == .open || state.pointee.phase == .ended)
-            && !state.pointee.saidGoodbye
+            && !state.pointee.hasSentCloseNotify
     }
 
     /// Queues close_notify, so that the peer knows that nothing was truncated. It must be sent
     /// before the socket is shut down for writing.
     public func finish() {
         guard canWrite else { return }
-        unsafe state.pointee.saidGoodbye = true
+        unsafe state.pointee.hasSentCloseNotify = true
         ERR_clear_error()
         unsafe SSL_shutdown(state.pointee.handle)
         ERR_clear_error()

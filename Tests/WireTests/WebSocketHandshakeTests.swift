@@ -172,7 +172,7 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
 @Suite("WebSocket ending") struct WebSocketEndingTests {
     @Test func `whoever is told Close says it too, and the connection ends`() {
         var ending = WebSocketEnding()
-        let answers = [ending.heardClose(.normal), ending.heardClose(.normal)]
+        let answers = [ending.receivedClose(.normal), ending.receivedClose(.normal)]
         #expect(answers == [.echo(.normal), .nothing])
         #expect(ending.stage == .over)
         let began = ending.begin()
@@ -181,7 +181,7 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
 
     @Test func `an empty Close is answered with an empty one`() {
         var ending = WebSocketEnding()
-        let answer = ending.heardClose(nil)
+        let answer = ending.receivedClose(nil)
         #expect(answer == .echo(nil))
     }
 
@@ -190,7 +190,7 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
         let began = [ending.begin(), ending.begin()]
         #expect(began == [true, false])
         #expect(ending.stage == .waiting)
-        let answer = ending.heardClose(.goingAway)
+        let answer = ending.receivedClose(.goingAway)
         #expect(answer == .end)
         #expect(ending.stage == .over)
     }

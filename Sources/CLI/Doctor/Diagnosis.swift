@@ -120,7 +120,7 @@ enum Diagnosis {
         case .stillOpen: return nil
         case .ended(let ms), .broken(let ms, _): atMs = ms
         }
-        if seen.saidBye {
+        if seen.hasByeEvent {
             return Finding(what: "The node was stopped while the stream was open. Try again.")
         }
         return Finding(

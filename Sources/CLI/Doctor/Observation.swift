@@ -16,7 +16,7 @@ struct Observation: Equatable {
     var arrivalsMs: [Int] = []
     var end = End.stillOpen
     /// The node has sent a `bye` event.
-    var saidBye = false
+    var hasByeEvent = false
     /// How long the stream was watched.
     var watchedMs = 0
 
@@ -81,7 +81,7 @@ struct ReplyObserver {
         observation.arrivalsMs.append(atMs)
         // `event: bye` may be split over two reads.
         tail = String((tail + String(decoding: bytes, as: UTF8.self)).suffix(64 + bytes.count))
-        if tail.contains("event: bye") { observation.saidBye = true }
+        if tail.contains("event: bye") { observation.hasByeEvent = true }
         tail = String(tail.suffix(16))
     }
 }

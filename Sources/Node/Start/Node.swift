@@ -179,7 +179,7 @@ public enum Node {
         try database?.start()
         unsafe state.pointee.wakeAll()
         door.open(exchange, cluster, signingKey: accounts.jwtKey)
-        sayWhoGetsIn(settings, bound: bound, directory: directory.path, log)
+        logWhoGetsIn(settings, bound: bound, directory: directory.path, log)
         log.info("listening", ("addr", bound), ("open", homePage(at: bound)))
         if let respListener { log.info("listening for RESP", ("addr", respListener.text)) }
         let signal = wait(signals, renewing: certificates)
@@ -300,7 +300,7 @@ public enum Node {
     }
 
     /// Logs one line that tells the operator how to get write access.
-    private static func sayWhoGetsIn(
+    private static func logWhoGetsIn(
         _ settings: ShardSettings, bound: String, directory: String, _ log: Log
     ) {
         switch (settings.signup, settings.hasAdmin) {

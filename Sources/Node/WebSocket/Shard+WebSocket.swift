@@ -162,7 +162,7 @@ extension Shard {
             return consumed
         case .pong(_, let consumed): return consumed
         case .close(let code, _, _):
-            if case .echo(let code) = unsafe session.pointee.ending.heardClose(code) {
+            if case .echo(let code) = unsafe session.pointee.ending.receivedClose(code) {
                 _ = sendClose(line, code, "")
             }
             line.flags.insert(.closeAfterReply)

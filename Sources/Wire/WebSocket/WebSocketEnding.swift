@@ -36,7 +36,7 @@ public struct WebSocketEnding: Equatable, Sendable, BitwiseCopyable {
         return true
     }
 
-    public mutating func heardClose(_ code: WebSocketCode?) -> Answer {
+    public mutating func receivedClose(_ code: WebSocketCode?) -> Answer {
         switch stage {
         case .open:
             stage = .over
