@@ -8,7 +8,7 @@ public enum Note: Equatable, Sendable {
     case check(Mark)
     /// The sender has applied the receiver's chain up to this mark.
     case receipt(Mark)
-    /// The sender shuts down, so nobody has to wait for it.
+    /// The sender is shutting down. Peers need not wait for it.
     case farewell
     /// Where does the receiver's chain end, with all writes that it has acknowledged?
     case askEnd(id: UInt64)

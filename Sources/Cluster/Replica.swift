@@ -644,7 +644,8 @@ public struct Replica: Sendable {
         var isOvertaken = false
         for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
             guard let member = members[origin] else { continue }
-            // The member has lost something since, and this node may have it from the copy.
+            // The member lost writes after this copy was made. The copy may contain them, so this
+            // node must relay them.
             if member.cursor.mark.epoch > cursor.mark.epoch { isOvertaken = true }
             guard cursor.mark > member.cursor.mark else { continue }
             var cursor = cursor

@@ -25,7 +25,7 @@ public struct GroupCopy: Sendable {
 
 /// The records of a group and how far they follow its subject.
 public protocol GroupRecords {
-    /// The last message that was applied.
+    /// The sequence number of the last applied message.
     var sequence: UInt64 { get }
     /// Carries out a message: its records and its sequence are one record of the journal.
     mutating func apply(_ proposal: Proposal, sequence: UInt64)

@@ -3,7 +3,7 @@ public struct Damage: Error, Hashable, Sendable, CustomStringConvertible {
     /// Relative to the node's directory.
     public var file: String
     public var offset: Int
-    /// What was found, as the end of a sentence.
+    /// Describes the damage. It follows the file and offset in the error message.
     public var what: String
     /// What an operator can do about it.
     public var remedy: String

@@ -47,7 +47,7 @@ public struct Key {
 @safe
 public struct Value {
     public var kind: ValueKind
-    /// The interned content type of bytes.
+    /// The number of the content type of a `.bytes` value.
     public var contentType: UInt16
     public var bytes: UnsafeRawBufferPointer
 

@@ -12,7 +12,7 @@ public struct Names: ~Copyable {
         var count: UInt32
     }
 
-    /// How many names there can be; beyond, `number(adding:)` answers nil.
+    /// The maximum number of names. At this limit, `number(adding:)` returns nil for a new name.
     public let namesMax: Int
     public let firstNumber: UInt32
     private let hashing: KeyHash

@@ -84,7 +84,7 @@ extension Keyspace {
         head.expiresAt = incoming.expiresAt
         let new = unsafe store(head, key.hash, key.bytes, incoming.value.bytes, over: ref)
         guard new != 0 else { return .outOfMemory }
-        if head.kind == .hash { awaitFields(of: new, key.hash) }
+        if head.kind == .hash { scheduleEarliestField(of: new, key.hash) }
         note(
             .updated, records[new], version: head.version, stamp: head.stamp, logged: isLogged)
         return .taken

@@ -28,7 +28,7 @@ extension Keyspace {
         let new = unsafe store(
             head, command.key.hash, command.key.bytes, command.value.bytes, over: ref)
         guard new != 0 else { return Reply(.outOfMemory) }
-        if head.kind == .hash { awaitFields(of: new, command.key.hash) }
+        if head.kind == .hash { scheduleEarliestField(of: new, command.key.hash) }
         let record = records[new]
         let position = note(.updated, record, version: head.version, stamp: stamp)
         return Reply(live == nil ? .created : .updated, record, position: position)

@@ -108,6 +108,26 @@ import Testing
         #expect(!server.log.contains("database away"), "\(server.log)")
     }
 
+    @Test func `keys can be revoked while the database rejects usage, which is saved later`() throws
+    {
+        let postgres = try ServiceShape.postgres()
+        let url = try postgres.makeDatabase()
+        try postgres.ask("ALTER TABLE needletail.usage ADD CONSTRAINT no CHECK (false)", in: url)
+        let server = try Self.start(url)
+        let ada = try Tenant("ada", on: server)
+        expect(200, try ada.program(server).put("k", "v"))
+        #expect(becomes(withinMs: 60_000) { server.log.contains("usage not saved") })
+        #expect(try ada.caller(server).delete("/apikeys/\(ada.keyID)").status == 204)
+        try postgres.ask("ALTER TABLE needletail.usage DROP CONSTRAINT no", in: url)
+        server.signal(SIGTERM)
+        #expect(server.waitForExit() == .code(0))
+        let bill = """
+            SELECT name, sum(reads + writes + deletes) FROM needletail.usage
+            JOIN needletail.accounts ON id = user_id WHERE period = 'day' GROUP BY name
+            """
+        #expect(try postgres.ask(bill, in: url).contains("ada|1"))
+    }
+
     /// Only SQL can give a key less than a day.
     @Test func `a key that expires ends its Redis connection, too`() throws {
         let postgres = try ServiceShape.postgres()

@@ -8,9 +8,9 @@ import Invariant
 extension Keyspace {
     public var hasExpiringFields: Bool { mutating get { nextFieldEndMs != .max } }
 
-    /// The hash record whose key hashes to `hash`, if it is visible and has an expiring field.
-    public mutating func expiringHash(_ hash: UInt64, at now: Int64) -> Record? {
-        let ref = withEnds(hash)
+    /// The hash record whose key hashes to `keyHash`, if it is visible and has an expiring field.
+    public mutating func expiringHash(_ keyHash: UInt64, at now: Int64) -> Record? {
+        let ref = findExpiringHash(keyHash)
         return ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
     }
 
@@ -21,13 +21,13 @@ extension Keyspace {
     }
 
     /// Schedules a key for its earliest field, but not before `notBeforeMs`.
-    public mutating func scheduleFields(_ hash: UInt64, notBeforeMs: Int64, at now: Int64) {
+    public mutating func scheduleFields(_ keyHash: UInt64, notBeforeMs: Int64, at now: Int64) {
         let fieldSchedule = unsafe fieldSchedule
-        if let record = expiringHash(hash, at: now) {
+        if let record = expiringHash(keyHash, at: now) {
             let dueMs = max(notBeforeMs, unsafe Members(record.value).earliestEndMs)
-            unsafe fieldSchedule.pointee.set(hash, dueMs: dueMs)
+            unsafe fieldSchedule.pointee.set(keyHash, dueMs: dueMs)
         } else {
-            unsafe fieldSchedule.pointee.remove(hash)
+            unsafe fieldSchedule.pointee.remove(keyHash)
         }
         measureSchedule()
     }
@@ -39,7 +39,7 @@ extension Keyspace {
     ) -> Bool {
         begin(expecting: 0)
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
-        invariant(ref != 0 && !records[ref].isTombstone, "fields of no hash have expired")
+        invariant(ref != 0 && !records[ref].isTombstone, "fields expire in a hash that is missing")
         var head = records[ref].head
         head.version = min(head.version + UInt64(removals.count), Record.versionMax)
         let made = unsafe change(removals.bytes, head, key, over: ref, records[ref])
@@ -59,26 +59,28 @@ extension Keyspace {
 
     /// Called after every write of a hash.
     @inline(never)
-    mutating func awaitFields(of ref: Ref, _ hash: UInt64) {
+    mutating func scheduleEarliestField(of ref: Ref, _ keyHash: UInt64) {
         let fieldSchedule = unsafe fieldSchedule
         let dueMs = unsafe Members(records[ref].value).earliestEndMs
         guard dueMs != 0 else { return }
-        if let known = unsafe fieldSchedule.pointee.dueMs(of: hash) {
+        if let known = unsafe fieldSchedule.pointee.dueMs(of: keyHash) {
             if known <= dueMs { return }
         } else {
             // A deleted or overwritten hash leaves a stale entry. Check several entries per
             // insertion, so that stale ones are removed faster than they are added.
             for _ in 0..<3 {
                 guard let other = unsafe fieldSchedule.pointee.nextInRotation() else { break }
-                if withEnds(other.hash) == 0 { unsafe fieldSchedule.pointee.remove(other.hash) }
+                if findExpiringHash(other.hash) == 0 {
+                    unsafe fieldSchedule.pointee.remove(other.hash)
+                }
             }
         }
-        unsafe fieldSchedule.pointee.set(hash, dueMs: dueMs)
+        unsafe fieldSchedule.pointee.set(keyHash, dueMs: dueMs)
         measureSchedule()
     }
 
-    private mutating func withEnds(_ hash: UInt64) -> Ref {
-        index.find(hash: hash) { record in
+    private mutating func findExpiringHash(_ keyHash: UInt64) -> Ref {
+        index.find(hash: keyHash) { record in
             guard !record.isTombstone, record.kind == .hash else { return false }
             return unsafe Members(record.value).earliestEndMs != 0
         }

@@ -33,7 +33,7 @@ extension Keyspace {
                 .deleted, tombstone, version: head.version, stamp: head.stamp)
             return Reply(.deleted, tombstone, position: position)
         }
-        if head.kind == .hash { awaitFields(of: made.ref, command.key.hash) }
+        if head.kind == .hash { scheduleEarliestField(of: made.ref, command.key.hash) }
         let record = records[made.ref]
         let position = note(.updated, record, version: head.version, stamp: head.stamp)
         if let base {
@@ -71,7 +71,7 @@ extension Keyspace {
         let made = unsafe change(edits, head, incoming.key, over: ref, live)
         guard made.ref != 0, made.edited == edits.count else { return .outOfMemory }
         guard !made.isEmpty else { return .changed }
-        if head.kind == .hash { awaitFields(of: made.ref, incoming.key.hash) }
+        if head.kind == .hash { scheduleEarliestField(of: made.ref, incoming.key.hash) }
         note(.updated, records[made.ref], version: head.version, stamp: head.stamp, logged: false)
         return .taken
     }

@@ -32,8 +32,15 @@ final class GrantRegistry: Sendable {
 
     /// The number of a credential's list; nil: there are too many.
     func number(of grants: Grants, endsAtS: UInt64, nowS: UInt64) -> GrantsNumber? {
+        number(of: grants, endsAtS: endsAtS, keys: 0, nowS: nowS)
+    }
+
+    private func number(of grants: Grants, endsAtS: UInt64, keys: Int, nowS: UInt64)
+        -> GrantsNumber?
+    {
         known.withLock { known in
             if let number = known.numbers[grants] {
+                known.lists[number]?.keyCount += keys
                 if known.lists[number].map({ $0.endsAtS < endsAtS }) == true {
                     known.lists[number]?.endsAtS = endsAtS
                 }
@@ -46,7 +53,7 @@ final class GrantRegistry: Sendable {
             guard known.bytes + bytes <= Self.bytesMax else { return nil }
             repeat { known.last &+= 1 } while known.last == 0 || known.lists[known.last] != nil
             known.numbers[grants] = known.last
-            known.lists[known.last] = Kept(grants: grants, endsAtS: endsAtS)
+            known.lists[known.last] = Kept(grants: grants, endsAtS: endsAtS, keyCount: keys)
             known.bytes += bytes
             return known.last
         }
@@ -54,9 +61,7 @@ final class GrantRegistry: Sendable {
 
     /// The number of an API key's list, which is kept until `release`.
     func number(keeping grants: Grants, nowS: UInt64) -> GrantsNumber? {
-        guard let number = number(of: grants, endsAtS: nowS + 60, nowS: nowS) else { return nil }
-        known.withLock { $0.lists[number]?.keyCount += 1 }
-        return number
+        number(of: grants, endsAtS: 0, keys: 1, nowS: nowS)
     }
 
     func release(_ number: GrantsNumber) {

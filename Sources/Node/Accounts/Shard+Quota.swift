@@ -21,7 +21,7 @@ extension Shard {
         }
     }
 
-    /// Whether all writes of a command fit the quota. The command must not stop halfway.
+    /// Checks the quota for all writes of a command in advance, so that it does not fail halfway.
     mutating func fitsQuota(keys: Int, bytes: Int, _ asker: Asker) -> Bool {
         settings.quota?.allows(Quota.Amount(keys: keys, bytes: bytes), for: asker.principal) ?? true
     }

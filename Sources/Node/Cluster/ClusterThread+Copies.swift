@@ -25,7 +25,7 @@ struct Walking {
 struct Copying {
     var from: Origin
     var number: UInt64
-    /// nil: it has not begun.
+    /// The next piece to request; nil until the copy starts.
     var next: UInt32?
     var repeatMs: Int64
     var endMs: Int64

@@ -7,7 +7,7 @@ import Synchronization
 struct ReceiptWait: Sendable {
     var shard: Int
     var number: UInt64
-    /// How many members are enough; nil: all living ones.
+    /// How many members must acknowledge; nil: all live members.
     var count: Int?
     var timeoutMs: Int64
 }

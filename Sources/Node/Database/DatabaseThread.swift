@@ -32,6 +32,8 @@ final class DatabaseThread: @unchecked Sendable {
     /// The values of an unconfirmed batch of counts. The batch is resent until the database
     /// confirms it.
     private var batch: [String]?
+    /// Keys whose last use is being saved. They stay here during an outage.
+    private var usedKeys: [StoredKey] = []
 
     /// Connects before the node has done anything else, so that a wrong URL changes nothing.
     static func connect(_ url: Options.Secret) throws(Postgres.Failure) -> Postgres {
@@ -43,7 +45,7 @@ final class DatabaseThread: @unchecked Sendable {
     private static func connect(_ postgres: Postgres) throws(Postgres.Failure) {
         try postgres.connect()
         try Migrations.requireLatest(postgres)
-        try postgres.run(Statements.begin)
+        try postgres.run(Statements.startSession)
     }
 
     init(_ mirror: AccountMirror, usage: UsageBook) throws(SystemError) {
@@ -94,7 +96,7 @@ final class DatabaseThread: @unchecked Sendable {
                 if exchange.isAway { try reconnect() }
                 if isLast {
                     try saveUsage()
-                    try saveKeyUses()
+                    try saveKeyUses(most: .max)
                 } else {
                     try step()
                 }
@@ -111,7 +113,7 @@ final class DatabaseThread: @unchecked Sendable {
         let nowMs = Clock.monotonicMs()
         if nowMs >= usageDueMs { try saveUsage() }
         if nowMs >= followDueMs {
-            try saveKeyUses()
+            try saveKeyUses(most: Self.keyUsesMax)
             try follow()
             followDueMs = Clock.monotonicMs() + Self.followEveryMs
         }
@@ -152,10 +154,10 @@ final class DatabaseThread: @unchecked Sendable {
 
     private func reconnect() throws(Postgres.Failure) {
         try Self.connect(postgres)
-        try saveUsage()
         // This may be a standby that took over, or a backup: its revisions need not continue ours.
         try mirror.readAll { exchange.send(.adopt($0), to: 0) }
         exchange.isAway = false
+        usageDueMs = 0
         log.info("database back")
     }
 
@@ -201,8 +203,9 @@ final class DatabaseThread: @unchecked Sendable {
         do throws(Postgres.Failure) {
             return try !postgres.run(sql, values).isEmpty
         } catch {
-            if error.isAboutData { return false }
-            throw error
+            guard error.isAboutData else { throw error }
+            log.info("row refused by the database", ("sqlstate", error.state))
+            return false
         }
     }
 
@@ -228,7 +231,8 @@ final class DatabaseThread: @unchecked Sendable {
     /// While the database is unreachable, the counts stay in `UsageBook`, one entry per user and
     /// shard.
     private func saveUsage() throws(Postgres.Failure) {
-        try sendBatch()
+        usageDueMs = Clock.monotonicMs() + UsageBook.savedEveryMs
+        guard try sendBatch() else { return }
         for shard in mirror.shardWakers.indices {
             // Bounded, because users go on making requests meanwhile.
             for _ in 0...(usage.userCount(on: shard) / Statements.pageRows) {
@@ -241,20 +245,30 @@ final class DatabaseThread: @unchecked Sendable {
                     runID.text, "\(batchCount)", "\(Clock.wallMs())",
                     "{\(members.joined(separator: ","))}",
                 ]
-                try sendBatch()
+                guard try sendBatch() else { return }
             }
         }
-        usageDueMs = Clock.monotonicMs() + UsageBook.savedEveryMs
     }
 
-    private func sendBatch() throws(Postgres.Failure) {
-        if let batch { try postgres.run(Statements.addUsage, batch) }
+    /// False: the database has rejected the batch, which is kept. That is no outage: changes of
+    /// accounts and keys must still reach this node.
+    private func sendBatch() throws(Postgres.Failure) -> Bool {
+        do throws(Postgres.Failure) {
+            if let batch { try postgres.run(Statements.addUsage, batch) }
+        } catch {
+            guard error.isAboutData || error.isAboutAccess else { throw error }
+            log.error("usage not saved", ("error", error.reason))
+            return false
+        }
         batch = nil
+        return true
     }
 
-    private func saveKeyUses() throws(Postgres.Failure) {
-        for key in mirror.credentials.keys.takeUnsaved(most: Self.keyUsesMax) {
-            try postgres.run(Statements.noteKeyUse, [key.id.text, "\(key.lastUsedAtMs)"])
+    private func saveKeyUses(most: Int) throws(Postgres.Failure) {
+        usedKeys += mirror.credentials.keys.takeUnsaved(most: most - usedKeys.count)
+        while let key = usedKeys.last {
+            _ = try write(Statements.noteKeyUse, [key.id.text, "\(key.lastUsedAtMs)"])
+            usedKeys.removeLast()
         }
     }
 

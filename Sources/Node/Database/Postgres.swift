@@ -13,6 +13,8 @@ import Options
 
         /// The server refused a value (class 22) or a row (class 23). The connection is still good.
         var isAboutData: Bool { state.hasPrefix("22") || state.hasPrefix("23") }
+        /// The role lacks a privilege, or a table is missing (class 42).
+        var isAboutAccess: Bool { state.hasPrefix("42") }
     }
 
     /// A server that needs longer for one statement counts as unreachable.

@@ -9,7 +9,7 @@ enum Statements {
     static let pageRows = 500
 
     /// The server gives up before the node does, so that no statement outlives its connection for long.
-    static let begin = """
+    static let startSession = """
         SET statement_timeout = \(Postgres.timeoutMs - 1000);
         SET default_transaction_isolation = 'read committed';
         LISTEN needletail;

@@ -12,6 +12,9 @@ import Wire
         var ends = 0
     }
 
+    /// An entry expires after this time, so that the general path updates a key's `last_used_at`.
+    static var keptMs: Int64 { 10_000 }
+
     private let callers: UnsafeMutablePointer<Caller>
 
     init() {
@@ -44,9 +47,9 @@ extension Shard {
     /// Caches the identity of the current request for later requests with the same header section.
     mutating func rememberCaller(_ credential: Credential) {
         guard let section = http.heads.section else { return }
-        // Only the general path updates an API key's `last_used_at`, so it runs every ten seconds.
         http.callers.remember(
-            section, credential.asker, endsAtMs: min(credential.endsAtMs, turn.wallMs + 10_000),
+            section, credential.asker,
+            endsAtMs: min(credential.endsAtMs, turn.wallMs + SectionCallers.keptMs),
             ends: accounts.authenticator.ends)
     }
 }

@@ -3,7 +3,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// A plain read that another shard has forwarded, as its message in the mailbox.
+/// A view of the mailbox message in which another shard forwarded a plain read.
 @safe struct AskedRead {
     let message: UnsafeRawBufferPointer
     let head: Message.Read

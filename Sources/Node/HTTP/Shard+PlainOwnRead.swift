@@ -98,8 +98,10 @@ extension Shard {
         return asked
     }
 
-    /// Such a value fits the room that every reply has, behind a head with the longest content type.
-    private static var plainValueBytesMax: Int { ShardSettings.replyRoomBytes - 640 }
+    /// The head of a reply with the longest content type and ETag.
+    private static var valueHeadBytesMax: Int { ContentTypes.bytesMax + 384 }
+    /// A value of this size fits behind its head in the room that every reply has.
+    private static var plainValueBytesMax: Int { ShardSettings.replyRoomBytes - valueHeadBytesMax }
 
     @inline(__always)
     private mutating func replyPlainValue(_ line: Line, _ record: Record) {

@@ -194,6 +194,7 @@ enum PartStep: UInt8 {
     mutating func append(
         _ facts: CommandFacts, _ context: RESPContext, _ command: RESPWords
     ) -> Bool {
+        invariant(adopted == nil, "a command is queued behind an adopted one")
         let size = command.packedBytes + MemoryLayout<Entry>.stride
         // Reserves twice the size, because the array grows by doubling.
         if let held, !held.grow(by: 2 * size) { return false }
@@ -220,7 +221,7 @@ enum PartStep: UInt8 {
 
     /// The command's bytes, and for each word its position and the hash that locks its key.
     static func bytes(adopting command: ArrivingCommand) -> Int {
-        command.count + 16 * command.arguments.count
+        command.capacity + 16 * command.arguments.count
     }
 
     /// Passes the words of a queued command to `body`. They are valid only during the call.

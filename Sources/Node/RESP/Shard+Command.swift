@@ -168,14 +168,18 @@ extension Shard {
         }
         if flags.contains(.scripting), settings.everybodyRunsScripts { return true }
         guard flags.contains(.adminOnly), unsafe !mayAdminister(session) else { return true }
-        unsafe state.pointee.out.error(Self.adminNeeded)
+        unsafe state.pointee.out.error(
+            flags.contains(.scripting) ? Self.scriptsNeedAdmin : Self.adminNeeded)
         return false
     }
 
-    /// Why a user's quota or private space rules out a command, sent by a client or by a script.
+    /// Why a limit or a private space rules out a command, sent by a client or by a script.
     mutating func userRefusal(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> StaticString? {
+        if words.count > Self.undividedKeysMax, hasTooManyKeys(facts, words) {
+            return "ERR this command takes at most 4096 keys"
+        }
         switch facts.command {
         case .mset, .msetnx:
             guard settings.quota != nil else { return nil }
@@ -192,6 +196,19 @@ extension Shard {
             return "ERR the space of an API key sends no invalidations: use /v1/subscribe"
         default: return nil
         }
+    }
+
+    /// The most keys of a command that cannot run in parts. Other clients wait while it looks at them.
+    private static var undividedKeysMax: Int { 4096 }
+
+    @inline(never)
+    private mutating func hasTooManyKeys(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+        guard !isDivided(facts, words), !facts.command.runsScript else { return false }
+        return facts.keys(words).dropFirst(Self.undividedKeysMax).contains { _ in true }
+    }
+
+    private static var scriptsNeedAdmin: StaticString {
+        "NOPERM this user has no permissions to run scripts: AUTH as admin, or start the node with --scripts everyone"
     }
 
     private static var adminNeeded: StaticString {

@@ -107,6 +107,7 @@ import Wire
     /// Output longer than this is sent at once. Shorter output waits for replies from other shards,
     /// so that they can be sent together.
     static let corkedBytesMax: UInt32 = 8 * 1024
-    /// How long shorter output waits. It is sent at the end of the turn that is running then.
+    /// How long corked output waits. It is flushed at the end of the turn in which this time
+    /// expires.
     static let corkedMs: UInt64 = 1
 }

@@ -30,6 +30,8 @@ import Machine
         "video/webm", "font/woff2",
     ]
 
+    /// New types per user.
+    private let allowance = Allowance(countMax: 256)
     private let names: Guarded<Names>
     private let texts: UnsafeMutablePointer<UnsafeRawBufferPointer>
 
@@ -47,10 +49,13 @@ import Machine
     deinit { unsafe free(texts) }
 
     /// nil: the text is too long, or there are too many types.
-    func number(of text: UnsafeRawBufferPointer) -> UInt16? {
+    func number(of text: UnsafeRawBufferPointer, for asker: Asker = .admin) -> UInt16? {
         if unsafe text.isEmpty { return Self.unknown }
         guard text.count <= Self.bytesMax else { return nil }
         return names.withLock { names in
+            guard unsafe names.number(of: text) != nil || allowance.take(for: asker) else {
+                return nil
+            }
             let before = names.count
             guard let number = unsafe names.number(adding: text) else { return nil }
             if names.count > before {

@@ -1,4 +1,5 @@
 import Keyspace
+import Wire
 
 /// Which records of one table a client may read or change right now. `Keyspace/Access.swift`
 /// decides; this type supplies the table's rules and the credential's topics. It is valid for one
@@ -105,6 +106,34 @@ extension Shard {
 }
 
 extension Shard {
+    /// The table of a client's request. A write creates a missing table, if the client may.
+    @inline(__always)
+    mutating func table(_ name: UnsafeRawBufferPointer, for asker: Asker, writes: Bool)
+        -> TableNumber?
+    {
+        if let known = unsafe table(name, adding: false) { return known }
+        guard writes, mayAddTable(asker) else { return nil }
+        return unsafe table(name, adding: true)
+    }
+
+    @inline(never)
+    private mutating func mayAddTable(_ asker: Asker) -> Bool {
+        store.registry.inherited.writing(asker) != .nothing
+            && store.registry.allowance.take(for: asker)
+    }
+
+    /// Why a write got no table.
+    @inline(never)
+    mutating func tableRefusal(_ asker: Asker) -> Outcome {
+        let rules = store.registry.inherited
+        return rules.writing(asker) == .nothing
+            ? .error(.forbidden, Self.mayNotWrite(rules, asker))
+            : .error(
+                .insufficientStorage,
+                "A user may create 16384 tables, and a node holds a million: put more keys into fewer tables"
+            )
+    }
+
     /// Why a signed-in client may not read a table or one of its keys.
     static func mayNotRead(_ rules: TableRules, _ asker: Asker) -> StaticString {
         if asker.rights.contains(.readsNothing) { return "The API key has no scope read" }

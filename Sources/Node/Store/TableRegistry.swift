@@ -45,6 +45,9 @@ import Synchronization
     /// The most awaited tables. Each takes a few hundred bytes.
     static let awaitedMax = 16_384
 
+    /// New tables per user. They take about 8 MB.
+    let allowance = Allowance(countMax: 16_384)
+
     private let known: Guarded<Known>
     private let settings = Atomic<Int>(0)
     private let renames = Atomic<Int>(0)

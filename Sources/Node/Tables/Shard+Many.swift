@@ -58,9 +58,9 @@ extension Shard {
         if let type = unsafe request.field(.contentType), unsafe !Self.isJSON(type.bytes, .put) {
             return replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
         }
-        guard let table = unsafe table(name, adding: kind == .store) else {
+        guard let table = unsafe table(name, for: work.asker, writes: kind == .store) else {
             return kind == .store
-                ? replyError(line, shape, .insufficientStorage, .tooManyTables)
+                ? replyOutcome(line, shape, tableRefusal(work.asker))
                 : replyError(line, shape, .notFound, .noSuchTable)
         }
         work.table = table

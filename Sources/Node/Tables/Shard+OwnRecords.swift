@@ -104,10 +104,10 @@ extension Shard {
             return (.contentTooLarge, .valueTooLong(count, max: settings.valueBytesMax))
         }
         if let type = unsafe request.field(.contentType) {
-            guard let number = unsafe store.contentTypes.number(of: type) else {
+            guard let number = unsafe store.contentTypes.number(of: type, for: work.asker) else {
                 return (
                     .unsupportedMediaType,
-                    "The content type is longer than 255 bytes, or the node knows too many others"
+                    "The content type is longer than 255 bytes, or is one too many: a user may add 256"
                 )
             }
             work.contentType = number

@@ -36,11 +36,10 @@ extension Shard {
         if let refusal = prepare(&work, request) {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
-        guard let table = unsafe table(path.table, adding: work.kind == .put) else {
-            let isFull = work.kind == .put
-            return isFull
-                ? replyError(line, shape, .insufficientStorage, .tooManyTables)
-                : replyOutcome(line, shape, .keyNotFound)
+        guard let table = unsafe table(path.table, for: work.asker, writes: work.kind == .put)
+        else {
+            return replyOutcome(
+                line, shape, work.kind == .put ? tableRefusal(work.asker) : .keyNotFound)
         }
         // Plain reads are not counted one by one, so they can't be used together with rate limits.
         if !accounts.rates.countsAll {
@@ -233,7 +232,7 @@ extension Shard {
         if rules.read == .open {
             return .error(
                 work.asker.isSignedIn ? .forbidden : .unauthorized,
-                "A Redis client that had not logged in wrote this record: only the admin sees it here until the table has a read rule"
+                "This record was imported, or written by a Redis client without a login: only the admin sees it here until the table has a read rule"
             )
         }
         guard work.asker.isSignedIn else {

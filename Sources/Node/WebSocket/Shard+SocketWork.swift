@@ -81,10 +81,9 @@ extension Shard {
         work.ttlMs = request.ttlMs
         unsafe work.ifMatch = unsafe request.ifMatch
         unsafe work.ifNoneMatch = unsafe request.ifNoneMatch
-        guard let table = unsafe table(request.table, adding: work.kind == .put) else {
-            return unsafe work.kind == .put
-                ? sendError(line, id: request.id, .insufficientStorage, .tooManyTables)
-                : send(line, request.id, .keyNotFound)
+        guard let table = unsafe table(request.table, for: asker, writes: work.kind == .put) else {
+            return unsafe send(
+                line, request.id, work.kind == .put ? tableRefusal(asker) : .keyNotFound)
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)

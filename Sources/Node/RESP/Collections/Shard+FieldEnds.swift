@@ -8,6 +8,9 @@ extension Shard {
     /// The latest expiry that Redis accepts, in the year 4199.
     private static var fieldEndMsMax: Int64 { 1 << 46 - 1 }
 
+    /// A field with a new expiry is written and logged again with its value, while other clients wait.
+    private static var rewrittenBytesMax: Int { 1 << 20 }
+
     /// The status codes that these commands return for a field instead of a time.
     private enum FieldReply: Int {
         case missing = -2
@@ -152,8 +155,12 @@ extension Shard {
             guard reply == .changed || reply == .deleted else { return reply }
             addresses.insert(address)
             chosen.append(field)
-            bytes += unsafe MemberEdits.bytesMax(name: field.name.count, value: field.value.count)
+            bytes += unsafe MemberEdits.bytesMax(
+                name: field.name.count, value: endMs == nil ? 0 : field.value.count)
             return reply
+        }
+        guard bytes <= Self.rewrittenBytesMax else {
+            return out.error("ERR one command changes the expiry of at most 1 MiB of fields")
         }
         if !chosen.isEmpty {
             var edits = unsafe MemberEdits(in: editsRoom(bytes))
@@ -167,6 +174,7 @@ extension Shard {
             let event: KeyEvent = endMs == nil ? .hdel : endMs == 0 ? .hpersist : .hexpire
             guard unsafe edit(words[1], context, .hash, edits, event, into: &out) != nil
             else { return }
+            if let served = unsafe resp.pointee.served { watchShare(transport.line(served)) }
         }
         out.array(replies.count)
         for reply in replies { out.integer(reply.rawValue) }

@@ -219,7 +219,8 @@ extension Shard {
         return (range, withScores)
     }
 
-    /// Writes members in an order, with their scores if they are wanted. False: there are more.
+    /// Writes the members in `ranks`, optionally reversed and with scores. Returns false if some
+    /// remain.
     func writeMembers(
         _ walk: inout MembersWalk, _ members: Members, _ ranks: Range<Int>, _ isReversed: Bool,
         _ withScores: Bool, into out: inout RESPWriter

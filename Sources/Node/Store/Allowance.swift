@@ -1,0 +1,22 @@
+import Keyspace
+import Machine
+
+/// Limits how many of something each user may add, where all users share one supply that only a
+/// restart refills: numbers of tables and of content types. The admin has no limit.
+final class Allowance: Sendable {
+    private let countMax: Int
+    private let counts = Guarded<[UInt32: Int]>([:])
+
+    init(countMax: Int) { self.countMax = countMax }
+
+    /// Counts one more. False: the user has reached the limit.
+    func take(for asker: Asker) -> Bool {
+        if asker.isAdmin { return true }
+        return counts.withLock { counts in
+            let count = counts[asker.principal.rawValue] ?? 0
+            guard count < countMax else { return false }
+            counts[asker.principal.rawValue] = count + 1
+            return true
+        }
+    }
+}
