@@ -85,6 +85,20 @@ private func signed(
         #expect(doors.asker(signed("g")).grants == 0)
     }
 
+    @Test func `lists of deleted API keys do not pile up, however fast they come`() throws {
+        let registry = GrantRegistry()
+        let numbers = try (0..<2000).map { number in
+            var grants = Grants()
+            grants.add(Array("t/\(number)".utf8), for: .read)
+            let kept = try #require(registry.number(keeping: grants, nowS: 1))
+            if number > 0 { registry.release(kept) }
+            return kept
+        }
+        var copies = GrantCopies(registry)
+        let (inUse, deleted) = (copies.topics(numbers[0]).count, copies.topics(numbers[1]).count)
+        #expect(inUse > 0 && deleted == 0)
+    }
+
     @Test func `lists are forgotten with their last token, and never mean another`() {
         let registry = GrantRegistry()
         func list(_ number: Int) -> Grants {

@@ -57,7 +57,7 @@ def rq_runs_a_job():
     queue = Queue("rq", connection=client())
     job = queue.enqueue(operator.add, 2, 3)
     SimpleWorker([queue], connection=client()).work(burst=True)
-    assert job.return_value() == 5, job.get_status()
+    assert job.result == 5, job.get_status()
 
 
 def huey_runs_a_task():
@@ -219,9 +219,6 @@ if __name__ == "__main__":
             version = importlib.metadata.version(package)
         except importlib.metadata.PackageNotFoundError:
             print(f"skipped {name_of(job)}: no {package}")
-            continue
-        if package == "rq" and b"xadd" not in client().command_list():
-            print(f"skipped {name_of(job)}: it keeps results in streams, which the node does not have")
             continue
         try:
             job()
