@@ -43,4 +43,16 @@ import Testing
         _ = try redis.ask("HSET", "h", "f", String(repeating: "x", count: 1 << 20))
         #expect(try redis.ask("HEXPIRE", "h", "60", "FIELDS", "1", "f").contains("at most 1 MiB"))
     }
+
+    @Test func `gets an error for a command that finds no memory, and keeps the connection`() throws
+    {
+        let server = try Server.start(["--body-budget", "1MiB", "--max-value", "1MiB"])
+        let redis = try RESPCaller(server)
+        let long = String(repeating: "x", count: 700_000)
+        #expect(try redis.ask("MSET", "a", long, "b", long).hasPrefix("-OOM "))
+        #expect(try redis.ask("MULTI") == "OK")
+        #expect(try redis.ask("MSET", "a", long, "b", long).hasPrefix("-OOM "))
+        #expect(try redis.ask("EXEC").hasPrefix("-EXECABORT "))
+        #expect(try redis.ask("SET", "a", String(long.prefix(100_000))) == "OK")
+    }
 }

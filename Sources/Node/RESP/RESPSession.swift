@@ -134,6 +134,8 @@ enum PartStep: UInt8 {
     var countBefore = 0
     var parser = RESPRequestParser()
     var arguments = RESPArguments()
+    /// Set if there was no memory for the command. Its bytes are then only counted.
+    var skipper: RESPSkipper? = nil
 
     init(capacity: Int) {
         self.capacity = capacity

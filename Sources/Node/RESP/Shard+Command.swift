@@ -291,7 +291,7 @@ extension Shard {
         )
     }
 
-    private mutating func breakQueue(_ session: UnsafeMutablePointer<RESPSession>) {
+    mutating func breakQueue(_ session: UnsafeMutablePointer<RESPSession>) {
         if unsafe session.pointee.queue != nil { unsafe session.pointee.queue?.isBroken = true }
     }
 

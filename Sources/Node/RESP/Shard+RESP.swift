@@ -173,15 +173,13 @@ extension Shard {
     ) -> Int {
         let state = unsafe resp
         let arriving = unsafe session.pointee.arriving.unsafelyUnwrapped
+        if arriving.skipper != nil { return unsafe skipArriving(line, session, bytes, count) }
         if arriving.count + count > arriving.capacity {
             let capacity = max(arriving.count + count, 2 * arriving.capacity)
             let more = capacity - arriving.capacity
             guard reserveBody(more) else {
-                unsafe state.pointee.out.error(
-                    "ERR Too many long commands are arriving at the same time")
-                line.flags.insert(.closeAfterReply)
-                flushReplies(line)
-                return count
+                unsafe refuseArriving(line, session, arriving)
+                return unsafe skipArriving(line, session, bytes, count)
             }
             arriving.grow(to: capacity)
         }
@@ -216,6 +214,47 @@ extension Shard {
             dropArrivingCommand(line)
             return count - left
         }
+    }
+
+    /// Replies with an error to a command that finds no memory, and frees what it has taken so far.
+    private mutating func refuseArriving(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ arriving: ArrivingCommand
+    ) {
+        let state = unsafe resp
+        if unsafe session.pointee.replies == .on {
+            unsafe state.pointee.out.error(
+                "OOM Too many long commands are arriving at the same time")
+        }
+        if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
+        unsafe breakQueue(session)
+        var skipper = RESPSkipper()
+        let here = unsafe UnsafeRawBufferPointer(start: arriving.bytes, count: arriving.count)
+        if unsafe skipper.skip(here) != .needMore { line.flags.insert(.closeAfterReply) }
+        dropArrivingCommand(line)
+        let rest = ArrivingCommand(capacity: Self.gatherFrom * 4)
+        rest.skipper = skipper
+        unsafe session.pointee.arriving = rest
+        flushReplies(line)
+    }
+
+    /// Discards the rest of a refused command. Returns how many bytes belonged to it.
+    private mutating func skipArriving(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
+        _ bytes: UnsafePointer<UInt8>, _ count: Int
+    ) -> Int {
+        guard line.state == .open, let arriving = unsafe session.pointee.arriving else {
+            return count
+        }
+        arriving.count += count
+        switch unsafe arriving.skipper?.skip(UnsafeRawBufferPointer(start: bytes, count: count)) {
+        case .needMore: break
+        case .malformed, nil: line.flags.insert(.closeAfterReply)
+        case .end(let used):
+            dropArrivingCommand(line)
+            beginNextCommand(line)
+            return used
+        }
+        return count
     }
 
     private mutating func dropArrivingCommand(_ line: Line) {
