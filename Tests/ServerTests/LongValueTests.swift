@@ -200,6 +200,20 @@ func `a read that finds no memory is refused after seconds, also behind a stream
     #expect(try server.ask("GET", "/t/key/b").status == 503)
 }
 
+@Test func `a list that finds no memory gets one refusal, and the next request its own reply`()
+    throws
+{
+    let server = try Server.start(["--client-memory", "16MiB", "--max-value", "2MiB"])
+    let redis = try RESPCaller(server)
+    #expect(try redis.ask("SET", "k", "v") == "OK")
+    #expect(try redis.ask("MULTI") == "OK")
+    while try !redis.ask("SET", "queued", String(repeating: "x", count: 4000)).hasPrefix("-") {}
+    let client = try server.connect()
+    try client.send(Client.request("GET", "/default/keys") + Client.request("GET", "/health"))
+    #expect(try client.reply(withinMs: 60_000).status == 503)
+    #expect(try client.reply().text.contains("healthy"))
+}
+
 /// The same over RESP.
 @Suite(.serialized) struct `Long replies to Redis clients` {
     private static let options = ["--client-memory", "16MiB", "--max-value", "2MiB"]

@@ -22,6 +22,9 @@ public final class Client: @unchecked Sendable {
     private var unread: [UInt8] = []
     private var start = 0
     private var channel: SecureChannel?
+    let port: UInt16
+    /// The second connection, which carries `ask` under `NEEDLETAIL_VIA=h2`.
+    var http2: HTTP2Link?
 
     /// - Parameter receiveBuffer: A small one makes the server feel back-pressure early. It has
     ///   to be set before connecting, since the window is agreed on then.
@@ -29,6 +32,7 @@ public final class Client: @unchecked Sendable {
     public init(
         port: UInt16, receiveBuffer: Int32? = nil, tls: TLSWish? = .ofAll
     ) throws(ClientError) {
+        self.port = port
         fd = socket(
             AF_INET, Int32(SOCK_STREAM.rawValue) | Int32(SOCK_CLOEXEC.rawValue), 0)
         guard fd >= 0 else { throw .system("socket", errno) }
@@ -227,6 +231,7 @@ public final class Client: @unchecked Sendable {
         _ method: String = "GET", _ target: String, _ headers: String = "",
         withinMs: Int = patienceMs
     ) throws(ClientError) -> Reply {
+        if Self.asksByHTTP2 { return try askByHTTP2(method, target, headers, nil, withinMs) }
         try send("\(method) \(target) HTTP/1.1\r\nHost: localhost\r\n\(headers)\r\n")
         return try reply(toHead: method == "HEAD", withinMs: withinMs)
     }

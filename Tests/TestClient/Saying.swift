@@ -15,6 +15,7 @@ extension Client {
         _ method: String, _ target: String, _ headers: String = "", body: [UInt8],
         withinMs: Int = patienceMs
     ) throws(ClientError) -> Reply {
+        if Self.asksByHTTP2 { return try askByHTTP2(method, target, headers, body, withinMs) }
         let bytes = Self.request(method, target, headers, body: body)
         if bytes.count < 1 << 16 {
             try send(bytes)

@@ -12,8 +12,10 @@ final class SecureChannel {
     /// the signal's default.
     private static let ignoresBrokenPipes: Void = { signal(SIGPIPE, SIG_IGN) }()
 
+    /// One for all connections, because it takes longer to make than a handshake.
+    nonisolated(unsafe) private static let context = SSL_CTX_new(TLS_client_method())
+
     private let handle: OpaquePointer
-    private let context: OpaquePointer
     private var lock = pthread_mutex_t()
 
     /// Shakes hands on a connected socket, which does not block afterwards.
@@ -21,14 +23,13 @@ final class SecureChannel {
         _ fd: Int32, version: Int32? = nil, applications: [String] = []
     ) throws(ClientError) {
         Self.ignoresBrokenPipes
-        context = SSL_CTX_new(TLS_client_method())
+        handle = SSL_new(Self.context)
         if let version {
-            SSL_CTX_ctrl(context, SSL_CTRL_SET_MIN_PROTO_VERSION, Int(version), nil)
-            SSL_CTX_ctrl(context, SSL_CTRL_SET_MAX_PROTO_VERSION, Int(version), nil)
+            SSL_ctrl(handle, SSL_CTRL_SET_MIN_PROTO_VERSION, Int(version), nil)
+            SSL_ctrl(handle, SSL_CTRL_SET_MAX_PROTO_VERSION, Int(version), nil)
         }
         // A server that is killed says no goodbye.
-        SSL_CTX_set_options(context, 1 << 7)
-        handle = SSL_new(context)
+        SSL_set_options(handle, 1 << 7)
         SSL_ctrl(
             handle, SSL_CTRL_MODE,
             Int(SSL_MODE_ENABLE_PARTIAL_WRITE | SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER), nil)
@@ -54,7 +55,6 @@ final class SecureChannel {
 
     deinit {
         SSL_free(handle)
-        SSL_CTX_free(context)
         pthread_mutex_destroy(&lock)
     }
 

@@ -18,6 +18,12 @@ enum HTTPConversation: Conversation {
             }
         } else if line.flags.contains(.awaitsLoading) {
             shard.setDeadline(line, .idle, after: ShardSettings.loadingWaitMs)
+        } else if line.phase == .streaming {
+            // The node is the one that is late, so requests behind this one have no deadline.
+            let waitMs =
+                shard.owesListHead(line)
+                ? 2 * ShardSettings.roomWaitMs : shard.settings.idleTimeoutMs
+            shard.setDeadline(line, .idle, after: waitMs)
         } else if line.input.count > 0, !line.flags.contains(.runnable) {
             // Further bytes do not extend the deadline: the whole head must arrive in this time.
             if line.deadlineMeaning != .head {
@@ -31,6 +37,7 @@ enum HTTPConversation: Conversation {
     static func expire(_ line: Line, in shard: inout Shard) {
         switch line.deadlineMeaning {
         case .beat: shard.beat(line)
+        case .idle where shard.owesListHead(line): shard.refuseListing(line)
         case .idle, .send, .linger: shard.close(line)
         case .head:
             shard.refuse(line, .requestTimeout, "The request head took too long to arrive")

@@ -363,6 +363,22 @@ extension Shard {
         return unsafe append(line, UnsafeRawBufferPointer(writer.written)) && hasReplyRoom(line)
     }
 
+    /// Whether a listing is in progress and has sent nothing yet.
+    @inline(never)
+    mutating func owesListHead(_ line: Line) -> Bool {
+        guard let listing = unsafe listing(of: line) else { return false }
+        return unsafe listing.pointee.stage != .streaming
+    }
+
+    /// Replies with 503 to a listing that has waited too long for memory.
+    mutating func refuseListing(_ line: Line) {
+        guard let shape = unsafe listing(of: line)?.pointee.shape, hasReplyRoom(line) else {
+            return close(line)
+        }
+        dropListing(line)
+        replyError(line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
+    }
+
     /// Ends a listing, whether it is complete or its client has gone.
     mutating func dropListing(_ line: Line) {
         guard let listing = unsafe listing(of: line) else { return }

@@ -308,7 +308,8 @@ class Battle:
         self.honest = Connection(self.node)
         for (table, key), value in self.ledger.items():
             answer = self.honest.ask("GET", f"/{table}/key/{key}", token=self.cast.owner)
-            if answer.status == 404 and self.evicts:
+            # A stranger may have taken the key of an evicted record.
+            if answer.status in (403, 404) and self.evicts:
                 continue
             if answer.status != 200 or answer.json["value"] != value:
                 raise Failure(f"{table}/{key} was acknowledged as {str(value)[:100]}; after a kill it is {answer}")

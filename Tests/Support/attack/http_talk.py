@@ -124,7 +124,9 @@ def shown(data):
 
 
 def check_error(peer, asked, status, fields, body):
-    """An error is a JSON object that has one sentence, whatever was wrong."""
+    """An error is a JSON object that has one sentence, whatever was wrong. A 412 may show the record instead."""
+    if status == 412 and body.startswith(b'{"value":'):
+        return
     try:
         sentence = json.loads(body)["error"]
     except (ValueError, KeyError, TypeError):

@@ -1,0 +1,25 @@
+import Glibc
+
+/// With `NEEDLETAIL_VIA=h2` every `ask` travels over HTTP/2. Bytes that a test sends by itself stay HTTP/1.1.
+extension Client {
+    static let asksByHTTP2 = getenv("NEEDLETAIL_VIA").map { String(cString: $0) } == "h2"
+
+    func askByHTTP2(
+        _ method: String, _ target: String, _ headers: String, _ body: [UInt8]?, _ withinMs: Int
+    ) throws(ClientError) -> Reply {
+        let link = if let http2 { http2 } else { HTTP2Link(try Client(port: port)) }
+        http2 = link
+        var fields = headers.split(separator: "\r\n").map { line in
+            let name = line.prefix { $0 != ":" }
+            return (name.lowercased(), String(line.dropFirst(name.count + 1).drop { $0 == " " }))
+        }
+        if let body { fields.append(("content-length", "\(body.count)")) }
+        let id = link.http.ask(method, target, fields, body: body)
+        guard try link.runs(withinMs: withinMs, until: { $0.replies[id]?.code != nil }),
+            let reply = link.http.replies.removeValue(forKey: id), let status = Int(reply.status)
+        else { throw .ended(unfinished: "\(method) \(target)") }
+        return Reply(
+            status: status, version: "HTTP/2", headers: reply.fields.map { ($0, $1) },
+            body: reply.body, interim: reply.earlier.compactMap { Int($0) })
+    }
+}
