@@ -20,6 +20,7 @@ struct Prompt {
 
     mutating func run() {
         Interrupt.listen()
+        session.topology = Topology()
         _ = session.connect()
         while let text = line() {
             terminal.enterWaiting()

@@ -20,6 +20,8 @@ struct Session {
     private var parser = RESPReplyParser()
     private var database: Int
     private(set) var isInTransaction = false
+    /// nil: the session stays with its server.
+    var topology: Topology?
 
     /// The limit on cluster redirections of one command, which stops redirect loops.
     private static let hopsMax = 16
@@ -75,15 +77,33 @@ struct Session {
             return false
         case .success(let link): self.link = link
         }
-        return introduce()
+        guard introduce() else { return false }
+        topology?.follow(host: settings.host, port: settings.port, login: login)
+        return true
+    }
+
+    /// Connects to the server again, or else to another member of its cluster.
+    private mutating func reconnect() -> Bool {
+        if connect() { return true }
+        let (host, port) = (settings.host, settings.port)
+        for member in topology?.others ?? [] {
+            (settings.host, settings.port) = (member.host, member.port)
+            guard connect() else { continue }
+            printError("-> Going on with the member at \(member.host):\(member.port)")
+            return true
+        }
+        (settings.host, settings.port) = (host, port)
+        return false
+    }
+
+    private var login: [String] {
+        guard let password = settings.password, !password.isEmpty else { return [] }
+        return ["AUTH"] + (settings.user.map { [$0] } ?? []) + [password]
     }
 
     /// Says who we are, which protocol we speak and which database we mean.
     private mutating func introduce() -> Bool {
-        if let password = settings.password, !password.isEmpty {
-            let words = ["AUTH"] + (settings.user.map { [$0] } ?? []) + [password]
-            if !isTaken(words) { printError("Warning: AUTH failed") }
-        }
+        if !login.isEmpty, !isTaken(login) { printError("Warning: AUTH failed") }
         if settings.protocolVersion == 3, !isTaken(["HELLO", "3"]) {
             settings.protocolVersion = 2
         }
@@ -230,7 +250,8 @@ struct Session {
             printError("The server had closed the connection; connecting again")
             if isInTransaction { printError("The transaction is lost with it") }
         }
-        if link == nil, !connect() { return .failed }
+        topology?.update()
+        if link == nil, !reconnect() { return .failed }
         return exchange(words, name: name, isPlain: Self.isPlain(text), named: first)
     }
 
@@ -246,6 +267,7 @@ struct Session {
             return .done
         case "connect" where isInteractive && text.count == 3:
             guard let port = UInt16(text[2]) else { return nil }
+            if topology != nil { topology = Topology() }
             settings.host = text[1]
             settings.port = port
             return connect() ? .done : .failed
@@ -354,6 +376,7 @@ struct Session {
         case "auth":
             settings.user = text.count > 2 ? text[1] : nil
             settings.password = text.last
+            topology?.follow(host: settings.host, port: settings.port, login: login)
         case "reset":
             database = 0
             isInTransaction = false

@@ -191,3 +191,26 @@ extension CopyHead {
         }
     }
 }
+
+extension Proposal {
+    public var packed: [UInt8] {
+        var packer = Packer()
+        packer.put(Batch.format)
+        packer.put(id.origin)
+        packer.put(id.epoch)
+        packer.put(id.number)
+        packer.put(entries)
+        return packer.bytes
+    }
+
+    /// nil: these bytes are no proposal that this version understands.
+    public init?(packed bytes: [UInt8]) {
+        var from = Unpacker(bytes)
+        guard from.take(UInt8.self) == Batch.format else { return nil }
+        id = ID(
+            origin: from.take(Origin.self), epoch: from.take(UInt32.self),
+            number: from.take(UInt64.self))
+        entries = from.takeEntries()
+        guard from.isWhole, from.left == 0 else { return nil }
+    }
+}

@@ -1,3 +1,5 @@
+public import Keyspace
+
 /// A short live message from one member to another. It may be lost, so the asking side repeats it.
 public enum Note: Equatable, Sendable {
     /// The sender wants to be the home.
@@ -18,6 +20,12 @@ public enum Note: Equatable, Sendable {
     case subscribers(id: UInt64, UInt32)
     /// The sender has a gap in the receiver's chain.
     case resend(after: Mark)
+    /// The sender has waited since this sequence to append to the strong log.
+    case claimTurn(since: UInt64)
+    /// The sender has the strong log on its disk up to here.
+    case synced(sequence: UInt64)
+    /// These members found a new cluster, whose strong writes come after the stamp.
+    case regroup(Membership, after: Stamp)
 
     public func packed(from sender: Origin) -> [UInt8] {
         var packer = Packer()
@@ -61,6 +69,16 @@ public enum Note: Equatable, Sendable {
         case .resend(let mark):
             packer.put(UInt8(10))
             packer.put(mark)
+        case .claimTurn(let sequence):
+            packer.put(UInt8(11))
+            packer.put(sequence)
+        case .synced(let sequence):
+            packer.put(UInt8(12))
+            packer.put(sequence)
+        case .regroup(let membership, let stamp):
+            packer.put(UInt8(13))
+            packer.put(membership.packed)
+            packer.put(stamp)
         }
         return packer.bytes
     }
@@ -91,6 +109,11 @@ public enum Note: Equatable, Sendable {
                 id: from.take(UInt64.self), table: from.takeBytes(), key: from.takeBytes())
         case 9: note = .subscribers(id: from.take(UInt64.self), from.take(UInt32.self))
         case 10: note = .resend(after: from.takeMark())
+        case 11: note = .claimTurn(since: from.take(UInt64.self))
+        case 12: note = .synced(sequence: from.take(UInt64.self))
+        case 13:
+            guard let membership = Membership(packed: from.takeBytes()) else { return nil }
+            note = .regroup(membership, after: from.takeStamp())
         default: return nil
         }
         return from.isWhole ? (sender, note) : nil

@@ -77,6 +77,9 @@ public struct Replica: Sendable {
             self.others = others
         }
 
+        /// Writes from outside the chains are covered only up to this stamp. Called before `reach`.
+        public mutating func limit(to stamp: Stamp) { others = others.map { min($0, stamp) } }
+
         /// Every own write up to this stamp is covered by the sync, and later ones have greater stamps.
         public mutating func reach(_ clock: Stamp) {
             guard mayClaim else { return }

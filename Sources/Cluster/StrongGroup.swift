@@ -107,8 +107,9 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     }
 
     /// Once a turn: proposes waiting operations and repeats unanswered requests.
+    /// `decide` may return nil until it has a result for the present records.
     public mutating func tick(
-        at now: Int64, _ records: some GroupRecords, decide: ([Operation]) -> Decision
+        at now: Int64, _ records: some GroupRecords, decide: ([Operation]) -> Decision?
     ) -> [Output] {
         var outputs: [Output] = []
         if known > records.sequence || needsCopy {
@@ -121,8 +122,8 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         }
         if inFlight == nil, !waiting.isEmpty {
             let operations = Array(waiting.prefix(Self.operationsMax))
+            guard let decision = decide(operations.map(\.operation)) else { return outputs }
             waiting.removeFirst(operations.count)
-            let decision = decide(operations.map(\.operation))
             number += 1
             let id = Proposal.ID(origin: origin, epoch: epoch, number: number)
             inFlight = InFlight(
@@ -240,5 +241,12 @@ public enum Trim {
     /// them from all members at once, leaving the only copy in the subject.
     public static func through(synced: [UInt64], last: UInt64) -> UInt64 {
         min(synced.min() ?? 0, last > 0 ? last - 1 : 0)
+    }
+
+    /// The first message that has to stay if members that are left behind take a copy. `synced` is how far
+    /// each living member is. A majority always has the trimmed messages; nil: there is no majority.
+    public static func before(synced: [UInt64], members: Int, waitsForAll: Bool) -> UInt64? {
+        guard 2 * synced.count > members else { return nil }
+        return waitsForAll ? synced.min() : synced.sorted(by: >)[members / 2]
     }
 }

@@ -72,6 +72,8 @@ public final class EngineLink {
     private static let liveBytesMax = 16 << 20
     private static let outputBytesMax = 128 << 20
     private static let chainsBytesMax: UInt64 = 512 << 20
+    /// More copies of a stream make each append slower and add little safety.
+    public static let replicasMax = 5
     static let readMessagesMax = 128
     private static let readBytesMax = 4 << 20
 
@@ -172,7 +174,7 @@ public final class EngineLink {
     /// most five. `done` is the answer. Shared engines keep three replicas, or fewer if there are
     /// fewer servers.
     public func provide(streamsFor members: Int, ticket: UInt64) {
-        let replicas = isShared ? 3 : min(5, max(1, members))
+        let replicas = isShared ? 3 : min(Self.replicasMax, max(1, members))
         carryOn(Provision(replicas: replicas, mayBeFewer: isShared, prefix: prefix), ticket)
     }
 

@@ -82,6 +82,8 @@ public struct Keyspace: ~Copyable {
         /// Records with an expiry, and the sum of their expiry times in seconds since 1970.
         var expiring = 0
         var endsSum: Int64 = 0
+        /// Its records are never evicted.
+        var isKept = false
     }
 
     let settings: Settings

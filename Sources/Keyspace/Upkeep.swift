@@ -199,6 +199,12 @@ extension Keyspace {
 
     // MARK: Eviction
 
+    /// Protects the records of a table from eviction, or ends that.
+    public mutating func keep(_ table: TableNumber, _ isKept: Bool) {
+        if isKept { open(table) }
+        if Int(table) < tablesCapacity { unsafe tables[Int(table)].isKept = isKept }
+    }
+
     /// Advances the recency counter each time a 64th of the memory limit has been written. A record
     /// stores the counter at its last use in eight bits. So the counter wraps after four times the
     /// limit has been written, and by then unused records are long evicted. Without writes, nothing
@@ -220,9 +226,11 @@ extension Keyspace {
         let space = records
         let recency = recency
         let ownTables = settings.ownTables
+        let tables = unsafe tables
         func mayGo(_ candidate: Ref) -> Bool {
             let record = space[candidate]
-            return candidate != ref && !record.isTombstone && record.table >= ownTables
+            return unsafe candidate != ref && !record.isTombstone && record.table >= ownTables
+                && !tables[Int(record.table)].isKept
         }
         for _ in 0..<32 where looked < 24 {
             random ^= random << 13

@@ -228,7 +228,8 @@ extension Paths {
 
     private static let consistency = Parameter(
         name: "X-Consistency", place: .header,
-        text: "`strong`: the answer waits until the write is on the disk.",
+        text:
+            "`strong`: the answer waits until the write is on the disk, in a cluster on those of a majority.",
         schema: #"{"enum":["eventual","strong"]}"#)
 
     static let ownRecord = PathDescription(

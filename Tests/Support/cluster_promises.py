@@ -188,14 +188,6 @@ def the_alert_rules_name_metrics_that_exist(nodes, spare):
 
 
 @BRIEF.append
-def strong_consistency_is_refused(nodes, spare):
-    admin = log_in(nodes[0], "admin", ADMIN)
-    nodes[0].expect(501, "PUT", "/ledger", {"consistency": "strong"}, admin)
-    for path in ["/ledger/key/k", "/v1/kv/k"]:
-        nodes[1].expect(501, "PUT", path, {"value": 1}, admin, ["X-Consistency: strong"])
-
-
-@BRIEF.append
 def a_node_with_other_rules_or_its_own_accounts_cannot_join(nodes, spare):
     same(spare.start(nodes[0], "--table-write", "authenticated").process.wait(PATIENCE_S), 1)
     same("--table-write owner" in spare.log(), True)

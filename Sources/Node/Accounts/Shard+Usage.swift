@@ -21,6 +21,8 @@ extension Shard {
             counts.reads = 1
             if case .value(let record) = outcome.body {
                 counts.bytesOut = UInt64(record.valueCount)
+            } else if case .made(let value) = outcome.body {
+                counts.bytesOut = UInt64(value.count)
             }
         }
         countUse(counts, of: work.asker.principal.rawValue)

@@ -35,6 +35,14 @@ import Synchronization
         case receipts(number: UInt64, Receipts)
         case inquired(number: UInt64, Int?)
         case countSubscribers(table: [UInt8], key: [UInt8], id: UInt64, asker: Origin)
+        /// The shard answers with `drafted`. `replicas`: how many other members make a majority.
+        case draft(number: UInt64, after: Stamp, replicas: Int)
+        /// A majority has the shard's last draft, or its fate will never be known.
+        case verdict(isAgreed: Bool)
+        /// The asking shard gets `inquired`, with 0 if the table is empty.
+        case findRecords(TableNumber, number: UInt64, asker: Int)
+        /// A member has joined, left, died or returned.
+        case topology
     }
 
     enum ForThread: Sendable {
@@ -53,6 +61,10 @@ import Synchronization
         case tell(Note, to: Origin)
         /// The member with this origin is gone for good.
         case forget(Origin)
+        /// These members are gone for good, and the others are no majority.
+        case regroup(without: [Origin])
+        case wantRound(shard: Int)
+        case drafted(number: UInt64, shard: Int, [Entry])
         case stop
     }
 
@@ -69,6 +81,8 @@ import Synchronization
     let homeUntilMs = Atomic<UInt64>(0)
     /// The highest stamp of this node's own writes.
     let newestStamp = Atomic<UInt64>(0)
+    /// The stamp of the strong log after this node's last proposal.
+    let agreedStamp = Atomic<UInt64>(0)
     /// What others are told of the cluster; nil: the node is alone.
     let view = Guarded<ClusterView?>(nil)
 

@@ -35,6 +35,11 @@ struct ClusterFile: Equatable {
     var reserved = Stamp(rawValue: 0)
     var copied = Stamp(rawValue: 0)
     var horizon = Stamp(rawValue: 0)
+    /// The last message of the strong log that is on the disk. Later ones have greater stamps.
+    var agreedSequence: UInt64 = 0
+    var agreedStamp = Stamp(rawValue: 0)
+    /// Members were removed by force, and this node may still lack records of the other survivors.
+    var isRegrouping = false
 
     // MARK: Starting again
 
@@ -77,6 +82,9 @@ struct ClusterFile: Equatable {
             packer.put(cursor)
         }
         for stamp in [claim, complete, reserved, copied, horizon] { packer.put(stamp) }
+        packer.put(agreedSequence)
+        packer.put(agreedStamp)
+        packer.put(isRegrouping)
         return Self.signature + packer.bytes
     }
 
@@ -105,6 +113,12 @@ struct ClusterFile: Equatable {
         reserved = from.takeStamp()
         copied = from.takeStamp()
         horizon = from.takeStamp()
+        // A file of a version without strong tables ends here.
+        if from.left > 0 {
+            agreedSequence = from.take(UInt64.self)
+            agreedStamp = from.takeStamp()
+            isRegrouping = from.takeFlag()
+        }
         guard from.isWhole, from.left == 0, origin > 0 else { return nil }
     }
 

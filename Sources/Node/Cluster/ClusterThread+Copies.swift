@@ -31,6 +31,8 @@ struct Copying {
     var endMs: Int64
     /// The next piece is asked for once the shards have room.
     var isPaused = false
+    /// How far the copy covers the strong log.
+    var agreed = GroupCopy(sequence: 0, entries: [])
 }
 
 /// Walks through all records: for members that need a copy, and for this node's own chain.
@@ -125,6 +127,8 @@ extension ClusterThread {
             packer.put(number)
             packer.put(walk)
             head.pack(into: &packer)
+            packer.put(ledger.next.agreedSequence)
+            packer.put(ledger.next.agreedStamp)
             link?.publish(inbox, packer.bytes)
             return
         }
@@ -189,6 +193,9 @@ extension ClusterThread {
         if kind == Kind.begin, copying.next == nil {
             copying.number = from.take(UInt64.self)
             let head = CopyHead(from: &from)
+            copying.agreed = GroupCopy(
+                sequence: from.take(UInt64.self),
+                entries: [Entry(key: [], value: [], stamp: from.takeStamp())])
             guard from.isWhole, replica!.begin(head, &ledger) else {
                 self.copying = nil
                 return
@@ -209,6 +216,7 @@ extension ClusterThread {
         if isLast {
             self.copying = nil
             replica!.finishCopy(&ledger)
+            carryOut(strong: strong.group.take(copying.agreed, &ledger))
             // Clients wait for the sync that shows that all of it is here.
             nextSyncMs = 0
             return

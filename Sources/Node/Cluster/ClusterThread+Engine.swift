@@ -27,6 +27,7 @@ extension ClusterThread {
             } else {
                 receiveCopy(payload)
             }
+        case .followed(StrongLog.subject, let stored): follow(stored)
         case .followed(_, let stored):
             if let membership = Membership(packed: stored.payload) {
                 adopt(membership, stored.sequence)
@@ -71,7 +72,8 @@ extension ClusterThread {
         switch what {
         case .batch: carryOut(replica!.appended(result, at: nowMs, &ledger))
         case .membership(let membership, let request): changed(membership, request, result)
-        case nil, .end, .chain, .members, .provision, .tidying: break
+        case .strong: carryOut(strong: strong.group.appended(result, &ledger))
+        case nil, .end, .chain, .proposals, .members, .provision, .tidying: break
         }
     }
 
@@ -88,7 +90,8 @@ extension ClusterThread {
             replica!.read(batches, of: origin, at: nowMs, &ledger)
             if !isWhole, let last = messages.last { readChain(of: origin, after: last.sequence) }
         case .members: haveRead(messages.last, isWhole: isWhole)
-        case nil, .batch, .end, .membership, .provision, .tidying: break
+        case .proposals: haveRead(proposals: messages, isWhole: isWhole)
+        case nil, .batch, .strong, .end, .membership, .provision, .tidying: break
         }
     }
 

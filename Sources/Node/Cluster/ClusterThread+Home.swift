@@ -69,6 +69,9 @@ extension ClusterThread {
         case .receipt(let mark): receipts[sender] = max(mark, receipts[sender] ?? mark)
         case .farewell: members.add(sender, at: 0)
         case .resend(let mark): carryOut(replica?.resend(after: mark) ?? [])
+        case .claimTurn(let since): strong.turns.claimed(by: sender, since: since, at: nowMs)
+        case .synced(let sequence): strong.synced[sender] = sequence
+        case .regroup(let membership, let stamp): regroup(as: membership, after: stamp)
         case .askEnd(let id): tellEnd(id, to: sender)
         case .end(let id, let mark): inquiries[id]?.mark = mark
         case .askSubscribers(let id, let table, let key):

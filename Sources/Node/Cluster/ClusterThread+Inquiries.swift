@@ -38,6 +38,9 @@ extension ClusterThread {
             var silent: [Origin] = []
             let result: Int?
             switch inquiry.subject {
+            case .writes(let stamp) where stamp.origin == 0:
+                question = .askEnd(id: id)
+                result = ledger.next.agreedStamp >= stamp ? 0 : nil
             case .writes(let stamp):
                 question = .askEnd(id: id)
                 if inquiry.mark == nil { silent = [stamp.origin] }

@@ -54,10 +54,6 @@ extension ClusterThread {
             return answer(
                 request, .refused("the cluster runs with \(rule): start this node likewise"))
         }
-        if let table = call.strongTable {
-            let why = "the table \(table) is strong, and a cluster has no strong tables"
-            return answer(request, .refused(why + ": set it to eventual first"))
-        }
         join(request)
     }
 
@@ -77,6 +73,9 @@ extension ClusterThread {
         guard replica != nil else { return found(with: request) }
         guard isConnected, providedFor > 0 || ledger.next.membersSequence > 0 else {
             return answer(request, .wait("the cluster's engine has no leader yet"))
+        }
+        guard regrouping == nil, !ledger.next.isRegrouping else {
+            return answer(request, .wait("the members regroup after CLUSTER FORGET with FORCE"))
         }
         var membership = ledger.next.membership
         guard membership.add(request.member, at: nowMs) != nil else {
@@ -276,6 +275,12 @@ extension ClusterThread {
         view.merged = ledger.mergedCount
         view.sent = sentCount
         view.arrivals = arrivalCount
+        let before = exchange.view.withLock { $0?.nodes ?? [] }
         exchange.view.withLock { $0 = view }
+        if !before.elementsEqual(
+            view.nodes, by: { ($0.origin, $0.isAlive) == ($1.origin, $1.isAlive) })
+        {
+            exchange.sendAll(.topology)
+        }
     }
 }

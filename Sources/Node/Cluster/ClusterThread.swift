@@ -51,6 +51,8 @@ final class ClusterThread {
         case membership(Membership, JoinRequest?)
         case provision(members: Int)
         case tidying
+        case strong
+        case proposals
     }
     var asked: [UInt64: Asked] = [:]
     var lastTicket: UInt64 = 0
@@ -102,7 +104,10 @@ final class ClusterThread {
     var checkDueMs: Int64 = 0
     var inquiries: [UInt64: Inquiry] = [:]
 
+    var strong = StrongLog()
+
     // Members.
+    var regrouping: Regrouping?
     /// `CLUSTER FORGET` has named them, and the document still has them.
     var forgotten: [Origin] = []
     /// Names of engines that are to be removed.
@@ -184,13 +189,20 @@ final class ClusterThread {
     /// Takes part in the cluster that the ledger speaks of.
     func begin() {
         let file = ledger.next
+        home = Home(file.origin)
+        isClosed = file.isNew
+        enter()
+    }
+
+    /// Begins an epoch and starts the engine.
+    func enter() {
+        let file = ledger.next
         beginEpoch()
+        beginStrong()
         members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)
         for origin in file.membership.origins { members.add(origin, at: 0) }
-        home = Home(file.origin)
         beginDoubt()
-        isClosed = file.isNew
-        exchange.sendAll(.share(origin: file.origin, after: file.reserved, isNew: file.isNew))
+        exchange.sendAll(.share(origin: file.origin, after: file.reserved, isNew: isClosed))
         startEngine()
         log.info(
             "cluster", ("id", file.clusterID), ("origin", Int(file.origin)),
@@ -248,7 +260,7 @@ final class ClusterThread {
             link.subscribe("c.*")
             link.subscribe("n.\(file.origin)")
             link.subscribe("h.\(file.origin)")
-            link.subscribe("r.members")
+            link.subscribe("r.*")
             inbox = link.newInbox()
             self.link = link
         } catch {
@@ -283,6 +295,8 @@ final class ClusterThread {
 
     private func turn() {
         if replica != nil {
+            tendRegrouping()
+            tendStrong()
             carryOut(replica!.tick(at: nowMs, &ledger))
             flush()
             if replica!.outboxBytes > Self.outboxBytesMax { letGoOfOutbox() }
@@ -312,6 +326,7 @@ final class ClusterThread {
             if isConnected, let replica {
                 // A node that was cut off has missed the live messages about members.
                 readMembers()
+                maintainStrong()
                 for (origin, mark) in replica.gaps { send(.resend(after: mark), to: origin) }
                 for origin in others where !members.isAlive(origin, at: nowMs) {
                     carryOut(replica.readOn(origin))
@@ -390,6 +405,9 @@ final class ClusterThread {
             packer.put(isSharded)
             link?.publish("c.\(ledger.next.origin)", packer.bytes)
         case .forget(let origin): if !forgotten.contains(origin) { forgotten.append(origin) }
+        case .regroup(let gone): regroup(without: gone)
+        case .wantRound(let shard): strong.wanting.insert(shard)
+        case .drafted(let number, let shard, let entries): drafted(number, entries, by: shard)
         case .stop: endMs = nowMs + Self.lingerMs
         }
     }
@@ -439,6 +457,8 @@ final class ClusterThread {
         syncing = sync
         guard sync.left == 0 else { return }
         syncing = nil
+        // The tombstones of strong tables stay until every member has read the log up to them.
+        sync.point.limit(to: sync.file.agreedStamp)
         sync.point.reach(sync.clock)
         if covered == nil, !replica!.isRepeating { covered = (replica!.end.position, sync.clock) }
         sync.file.claim = sync.point.claim

@@ -63,8 +63,6 @@ struct JoinCall: Equatable, Sendable {
     var ticket: UInt64 = 0
     /// The address under which the other node has reached this one.
     var host = ""
-    /// A table that is set to `strong`, if there is one.
-    var strongTable: String?
 }
 
 /// What a node says of itself when it wants to join.

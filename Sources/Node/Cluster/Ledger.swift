@@ -19,6 +19,9 @@ struct Ledger: Records {
     var isOwn = false
     var mergedCount: UInt64 = 0
     var horizon: Stamp?
+    /// How much the strong log has grown since it was trimmed, and from where on the next trim pays.
+    var untrimmedBytes = 0
+    var trimmableSequence: UInt64 = 0
 
     init(_ file: ClusterFile, shards: Int) {
         next = file

@@ -58,6 +58,15 @@ import Keyspace
     }
     var gate = HomeGate()
 
+    /// Strong requests, oldest first. The last draft covers a beginning of them.
+    var requests: [StrongRequest] = []
+    var wantsRound = false
+    /// Made for the first strong request.
+    var draft: Draft?
+    var isDrafting = false
+    /// How many other members have a strong write when it is answered, at least.
+    var replicas = 0
+
     /// What came from the cluster's thread and is not done yet, and how far the first parcel is merged.
     var parcels: [ClusterExchange.ForShard] = []
     var merged = 0

@@ -51,7 +51,7 @@ extension Shard {
     }
 
     /// A record as it is now, as it travels.
-    private static func entry(
+    static func entry(
         of record: Record, _ tables: borrowing Tables, _ owners: OwnerNumbers, _ types: ContentTypes
     ) -> Entry {
         let info = tables[record.table]
@@ -140,11 +140,13 @@ extension Shard {
                 return max(store.peers.retryMs, turn.nowMs)
             }
             if !store.peers.gate.barriers.isEmpty { return turn.nowMs + 1 }
-            return store.peers.late.isEmpty ? nil : store.peers.lateDueMs
+            if !store.peers.late.isEmpty { return store.peers.lateDueMs }
+            return store.peers.requests.isEmpty ? nil : store.peers.requests[0].endMs
         }
     }
 
     mutating func tendCluster() {
+        if !store.peers.requests.isEmpty { expireStrongRequests() }
         if store.peers.exchange.hasParcels(for: number) {
             store.peers.parcels += store.peers.exchange.take(for: number)
         }
@@ -200,6 +202,13 @@ extension Shard {
         case .inquired(let number, let result):
             let step = store.peers.gate.inquirySteps.removeValue(forKey: number)
             step?(&self, result)
+        case .draft(let round, let stamp, let replicas):
+            store.peers.replicas = replicas
+            draft(round: round, after: stamp)
+        case .verdict(let isAgreed): answerDraft(isAgreed: isAgreed)
+        case .findRecords(let table, let wait, let asker):
+            findRecords(of: table, number: wait, for: asker)
+        case .topology: publishTopology()
         case .countSubscribers(let table, let key, let id, let asker):
             tellSubscribers(table, key, id: id, to: asker)
         case .published(let channel, let message, let isSharded):

@@ -61,9 +61,6 @@ extension Shard {
     static var unconfirmed: StaticString {
         "Most nodes of the cluster did not confirm the change: it may still take effect"
     }
-    static var noStrongTables: StaticString {
-        "A cluster of this version has no strong consistency: use eventual"
-    }
 
     @inline(__always)
     var isInCluster: Bool { mutating get { store.peers.isSharing } }

@@ -23,9 +23,13 @@ extension Shard {
     }
 
     /// The token is the newest stamp that any shard of this node has given, so it covers the write.
+    /// For a strong write it is the stamp of the log, with the origin 0.
     @inline(never)
-    mutating func writeToken(into writer: inout ByteWriter) {
-        let stamp = store.peers.exchange.newestStamp.load(ordering: .relaxed)
+    mutating func writeToken(_ shape: ReplyShape, into writer: inout ByteWriter) {
+        let stamp =
+            shape.contains(.agreed)
+            ? store.peers.exchange.agreedStamp.load(ordering: .acquiring) & ~0xFF
+            : store.peers.exchange.newestStamp.load(ordering: .relaxed)
         HTTPReplyHead.field("X-Needletail-Token", decimal: stamp, into: &writer)
     }
 

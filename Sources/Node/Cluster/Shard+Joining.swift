@@ -20,14 +20,8 @@ extension Shard {
         }
         let body = unsafe Array(request.body)
         let ticket = awaitAnswer(line, shape)
-        store.registry.update(&store.tables)
         var call = JoinCall(shard: number, ticket: ticket)
         call.host = SocketAddress.local(of: transport.fd(of: line)).map(ClusterDoor.host) ?? ""
-        for table in 0..<TableNumber(store.tables.count)
-        where store.tables[table].consistency == .strong {
-            guard let name = unsafe store.tables.name(table) else { continue }
-            call.strongTable = unsafe String(decoding: name, as: UTF8.self)
-        }
         store.peers.exchange.send(.asked(call, body: body))
     }
 
@@ -49,6 +43,11 @@ extension Shard {
 
     /// `CLUSTER FORGET`: a member is gone for good.
     mutating func forgetNode(_ origin: Origin) { store.peers.exchange.send(.forget(origin)) }
+
+    /// The same with FORCE, where the other members are no majority.
+    mutating func regroup(without gone: [Origin]) {
+        store.peers.exchange.send(.regroup(without: gone))
+    }
 
     /// What this node lacks of its cluster; nil: nothing.
     var missingOfCluster: StaticString? {

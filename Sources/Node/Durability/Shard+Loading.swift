@@ -33,6 +33,7 @@ extension Shard {
                 workers: store.durability.workers, waker: state.pointee.wakers[number]))
         unsafe store.keeper = unsafe kept
         store.registry.update(&store.tables)
+        keepStrongTables()
         for table in ReservedTable.count..<TableNumber(store.tables.count)
         where store.tables[table].space != .shared {
             store.ownSpaceKeys += store.keyspace.count(of: table)

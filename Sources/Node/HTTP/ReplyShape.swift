@@ -14,6 +14,8 @@ struct ReplyShape: OptionSet {
     /// How the client wants a long reply compressed.
     static let gzip = ReplyShape(rawValue: 1 << 4)
     static let zstd = ReplyShape(rawValue: 1 << 5)
+    /// The cluster has agreed on the request in its strong log.
+    static let agreed = ReplyShape(rawValue: 1 << 6)
     /// The reply to a write in a cluster, which has an `X-Needletail-Token`.
     static let withToken = ReplyShape(rawValue: 1 << 7)
 

@@ -116,6 +116,7 @@ extension Shard {
         // A key may be locked by a transaction. The general path waits for the lock.
         guard !hasLocks else { return 0 }
         let table = http.plainTable.number
+        if isInCluster, isStrong(table) { return 0 }
         let isPublic = store.tables[table].rules.read == .open
         let requestsMax = line.turnRequests
         var shown = ShownOwner()

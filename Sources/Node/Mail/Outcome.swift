@@ -53,6 +53,13 @@ import Wire
 
     static var keyNotFound: Outcome { .error(.notFound, "Key not found") }
 
+    static var outOfMemory: Outcome {
+        .error(
+            .insufficientStorage,
+            "The node is at its memory limit: delete records, or start it with a higher --max-memory"
+        )
+    }
+
     func bodyCount(_ owners: OwnerNumbers) -> Int {
         switch body {
         case .none: 0
@@ -99,7 +106,7 @@ import Wire
 
     private static let opening: StaticString = "{\"success\":true,\"key\":"
     private static let middle: StaticString = ",\"primary_node\":"
-    // One node has no replicas; a cluster counts those that have acknowledged.
+    // No other node has acknowledged an eventual write when it is answered.
     private static let ending: StaticString = ",\"replicas\":0}"
 
     var byteCount: Int {
@@ -113,5 +120,13 @@ import Wire
         writer.write(Self.middle)
         unsafe writer.write(node)
         writer.write(Self.ending)
+    }
+
+    /// The same for a strong write. `replicas` has one digit, so the length is the same.
+    func write(replicas: Int, into writer: inout ByteWriter) {
+        write(into: &writer)
+        let text = unsafe UnsafeMutableRawBufferPointer(
+            mutating: UnsafeRawBufferPointer(writer.written))
+        unsafe text[text.count - 2] += UInt8(replicas)
     }
 }

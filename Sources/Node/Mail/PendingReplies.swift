@@ -38,6 +38,8 @@ import Machine
 @safe enum Recipient {
     /// The connection that asked, in the order of its requests.
     case line
+    /// The same, and the connection's later requests wait for this answer.
+    case heldLine
     /// The same for a login, which is cancelled when its client goes away.
     case login
     /// An operation on `/ws`, whose answers come in any order.

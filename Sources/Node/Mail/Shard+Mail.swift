@@ -136,11 +136,15 @@ extension Shard {
     /// Sends an outcome to the shard that asked, now or once the write it reveals is safe. An
     /// answer to this shard takes the same path and arrives at the end of the turn.
     mutating func postAnswer(_ outcome: Outcome, to target: Int, ticket: UInt64) {
-        let head = unsafe Message.Answer(
+        postAnswer(Self.head(of: outcome, ticket: ticket), outcome, to: target)
+    }
+
+    @inline(__always)
+    private static func head(of outcome: Outcome, ticket: UInt64) -> Message.Answer {
+        unsafe Message.Answer(
             status: outcome.status.rawValue, hasTag: outcome.tag != nil, extras: outcome.extras,
             ticket: ticket, version: outcome.tag?.version ?? 0,
             stamp: outcome.tag?.stamp.rawValue ?? 0, bodyCount: 0, long: nil)
-        postAnswer(head, outcome, to: target)
     }
 
     private mutating func postAnswer(
@@ -187,6 +191,19 @@ extension Shard {
                 unsafe shard.replyAnswer(line, shape, status, tag: nil, extras, body)
             }
         }
+    }
+
+    /// The same for an outcome that does not wait for this shard's log.
+    mutating func sendAnswer(_ outcome: Outcome, to target: Int, ticket: UInt64) {
+        let owners = store.owners
+        let count = outcome.bodyCount(owners)
+        let message = UnsafeMutableRawBufferPointer.allocate(
+            byteCount: answerBytes(count), alignment: 8)
+        unsafe write(
+            Self.head(of: outcome, ticket: ticket), bodyCount: count, nil,
+            to: message.baseAddress.unsafelyUnwrapped
+        ) { outcome.writeBody(owners, into: &$0) }
+        unsafe release(message, to: target)
     }
 
     /// Returns a pointer to the answer, valid until the mailbox is published.
@@ -403,6 +420,7 @@ extension Shard {
         case .read: unsafe answerAskedRead(AskedRead(message), from: shard)
         case .readAnswer: unsafe receiveReadAnswer(message)
         case .invalidated: unsafe receiveInvalidated(message)
+        case .strong: unsafe receiveStrong(message)
         case .abandoned: unsafe receiveAbandoned(message, from: shard)
         }
     }
@@ -464,6 +482,12 @@ extension Shard {
             case .usage:
                 mail.pending.give(place)
                 usageSaved()
+            case .heldLine:
+                deliver(head.ticket) { shard, line, shape in
+                    line.flags.remove(.servesManyKeys)
+                    unsafe shard.replyAnswer(
+                        line, shape, status, tag: tag, head.extras, body, long)
+                }
             case .settings:
                 releaseHome()
                 fallthrough

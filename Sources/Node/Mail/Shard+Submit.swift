@@ -32,9 +32,16 @@ extension Shard {
         _ work: TableWork, from line: Line? = nil, withBody: Bool = true,
         ticket: (inout Shard) -> UInt64
     ) -> Submitted {
-        if let line, isInCluster, work.readsFirst, !claimHome() {
-            waitForHome(work, line, ticket: ticket(&self))
-            return .pending
+        if let line, isInCluster {
+            if needsAgreement(work) {
+                guard unsafe mayPropose(bytes: work.value.count) else { return .busy }
+                propose(work, from: line, ticket: ticket(&self))
+                return .pending
+            }
+            if work.readsFirst, !claimHome() {
+                waitForHome(work, line, ticket: ticket(&self))
+                return .pending
+            }
         }
         let target = unsafe shard(of: work.key, in: work.table)
         guard target == number else {

@@ -34,6 +34,10 @@ import Machine
     var contentType = ContentTypes.unknown
     /// The write is on the disk before the answer leaves, whatever `--fsync` says.
     var needsSync = false
+    /// What `X-Consistency` asks for.
+    var consistency = TableConsistency.inherited
+    /// It may run again, so its use is counted when it is answered.
+    var isDraft = false
     var asker = Asker.nobody
     var table: TableNumber
     var hash: UInt64
@@ -102,6 +106,7 @@ enum Message {
         case readAnswer
         case invalidated
         case abandoned
+        case strong
     }
 
     /// A value or body longer than this travels as a pointer, so that one message never fills a

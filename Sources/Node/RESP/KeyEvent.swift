@@ -134,6 +134,8 @@ extension Shard {
     private mutating func notify(
         _ event: KeyEvent, _ key: UnsafeRawBufferPointer, in table: TableNumber, database: Int
     ) {
+        // A strong write is announced when it is merged.
+        if isDrafting { return }
         let chosen = unsafe KeyEventClasses(
             rawValue: state.pointee.keyEvents.load(ordering: .relaxed))
         // Key names in a user's private space must not be revealed to others.

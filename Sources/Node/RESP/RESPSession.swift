@@ -89,6 +89,11 @@ enum PartStep: UInt8 {
     var patterns = Channels.Own()
     var shardedChannels = Channels.Own()
     var isMonitor = false
+    /// READONLY: reads of strong tables get what this node has.
+    var readsLocally = false
+    /// The next command waits until the node has caught up with the strong log; then whether it has.
+    var awaitsAgreement = false
+    var agreement: Bool? = nil
     /// CLIENT PAUSE is delaying this connection's next command.
     var isPaused = false
     /// The subcommand of `lastCommand`, if that has any.

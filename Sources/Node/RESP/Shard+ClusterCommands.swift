@@ -27,6 +27,7 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Care {
+        if let care = unsafe takeStrong(line, session, facts, words) { return care }
         let needsHome: Bool
         if let queue = unsafe session.pointee.queue {
             needsHome = facts.command == .exec && queue.writes

@@ -187,6 +187,9 @@ extension Shard {
             let bytes = (1..<words.count).reduce(0) { unsafe $0 + words[$1].count }
             return fitsQuota(keys: words.count / 2, bytes: bytes, context.asker)
                 ? nil : Self.overQuota
+        case .publish where unsafe words[1].bytes.equals(Self.topologyChannel):
+            // Clients send their passwords to the members that it names.
+            return "NOPERM only the node publishes on this channel"
         case .publish, .spublish, .subscribe, .psubscribe, .ssubscribe, .pubsub:
             guard store.tables[context.table].space != .shared else { return nil }
             return "NOPERM all users share the channels, so an API key has none: use /v1/subscribe"
@@ -314,7 +317,7 @@ extension Shard {
             unsafe subscription(line, session, facts, words)
         case .client where unsafe asksForClients(words) && self.state.pointee.shardCount > 1:
             return unsafe coordinate(line, session, facts, words)
-        case .hello, .auth, .select, .quit, .reset, .client, .monitor, .acl:
+        case .hello, .auth, .select, .quit, .reset, .client, .monitor, .acl, .readonly, .readwrite:
             countCommand(facts)
             let startNs = isMeasured(facts) ? Clock.monotonicNs() : 0
             unsafe sessionCommand(line, session, facts, words)

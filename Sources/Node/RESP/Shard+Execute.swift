@@ -119,6 +119,7 @@ extension Shard {
         case .command, .info, .config, .time, .bgsave, .lastsave, .bgrewriteaof, .role,
             .replicaof, .slaveof, .cluster, .wait:
             serverCommand(facts, words, into: &out)
+        case .readonly, .readwrite: out.error("ERR Command not allowed inside a transaction")
         case .script: scriptCommand(words, context.asker, into: &out)
         case .function: functionCommand(words, into: &out)
         case .multi, .exec, .discard, .watch, .unwatch, .subscribe, .unsubscribe, .psubscribe,

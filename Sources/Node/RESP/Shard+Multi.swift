@@ -253,7 +253,7 @@ extension Shard {
 
     /// Sets the context of each queued command. A SELECT in the queue applies to the commands after
     /// it.
-    private mutating func assignContexts(
+    mutating func assignContexts(
         _ queue: inout CommandQueue, _ session: UnsafeMutablePointer<RESPSession>
     ) {
         var context = unsafe session.pointee.context

@@ -48,7 +48,10 @@ extension Shard {
         "ERR A node joins a cluster when it starts: needletail LISTEN MEMBER"
     }
 
-    private mutating func forget(_ id: UnsafeRawBufferPointer, into out: inout RESPWriter) {
+    private mutating func forget(_ words: RESPWords, into out: inout RESPWriter) {
+        let isForced = unsafe words.count == 4 && words[3].isOption("force")
+        guard isForced || words.count == 3 else { return out.error(Self.syntaxError) }
+        let id = unsafe words[2]
         let nodes = clusterNodes
         guard
             let node = nodes.first(where: { node in
@@ -60,10 +63,20 @@ extension Shard {
         if node.isAlive {
             return out.error("ERR That node is alive: stop it first, or it has to join anew")
         }
-        guard 2 * nodes.count(where: \.isAlive) > nodes.count else {
-            return out.error("CLUSTERDOWN Only a majority of the members can forget one")
+        let aliveCount = nodes.count(where: \.isAlive)
+        if 2 * aliveCount > nodes.count {
+            forgetNode(node.origin)
+        } else if !isForced {
+            return out.error(
+                "CLUSTERDOWN Only a majority of the members can forget one: add FORCE if all silent members are gone for good"
+            )
+        } else if aliveCount == 1 {
+            return out.error(
+                "ERR One node is no cluster: stop it, remove cluster and engine from its --dir, and start it without a member's address"
+            )
+        } else {
+            regroup(without: nodes.filter { !$0.isAlive }.map(\.origin))
         }
-        forgetNode(node.origin)
         out.simple("OK")
     }
 
@@ -80,7 +93,7 @@ extension Shard {
         let nodes = clusterNodes
         switch row.name {
         case "meet", "reshard": out.error(Self.joinsAtStart)
-        case "forget": unsafe forget(words[2], into: &out)
+        case "forget": forget(words, into: &out)
         case "keyslot": unsafe out.integer(Int(Slot.of(words[2])))
         case "myid": out.bulk(id)
         case "info":
@@ -89,19 +102,7 @@ extension Shard {
                 "cluster_state:ok\r\ncluster_slots_assigned:16384\r\ncluster_slots_ok:16384\r\n"
                     + "cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:\(max(1, nodes.count))\r\n"
                     + "cluster_size:1\r\ncluster_current_epoch:1\r\ncluster_my_epoch:1\r\n")
-        case "nodes":
-            var text =
-                "\(id) \(address.host):\(address.port)@\(address.port) myself,master - 0 0 1 "
-                + "connected 0-16383\n"
-            // Every node has all slots. This node reports itself as the master, for clients that
-            // expect one master per slot.
-            for node in nodes where !node.isMe {
-                let other = ClusterAddress(node.address)
-                text += "\(Self.clusterID(node.nodeID)) \(other.host):\(other.port)@\(other.port) "
-                text += "slave\(node.isAlive ? "" : ",fail") \(id) 0 \(node.lastHeardMs) 1 "
-                text += node.isAlive ? "connected\n" : "disconnected\n"
-            }
-            out.verbatim("txt", text)
+        case "nodes": out.verbatim("txt", nodesText())
         case "slots":
             out.array(1)
             out.array(3)
@@ -141,6 +142,34 @@ extension Shard {
             guard slot >= 0, slot < Int64(Slot.count) else { return out.error("ERR Invalid slot") }
             out.error("ERR Keys are not counted by slot")
         default: help(.cluster, into: &out)
+        }
+    }
+
+    private mutating func nodesText() -> String {
+        let address = ClusterAddress(unsafe state.pointee.facts.address)
+        let id = Self.clusterID(unsafe state.pointee.facts.nodeID)
+        var text =
+            "\(id) \(address.host):\(address.port)@\(address.port) myself,master - 0 0 1 "
+            + "connected 0-16383\n"
+        // Every node has all slots. This node reports itself as the master, for clients that
+        // expect one master per slot.
+        for node in clusterNodes where !node.isMe {
+            let other = ClusterAddress(node.address)
+            text += "\(Self.clusterID(node.nodeID)) \(other.host):\(other.port)@\(other.port) "
+            text += "slave\(node.isAlive ? "" : ",fail") \(id) 0 \(node.lastHeardMs) 1 "
+            text += node.isAlive ? "connected\n" : "disconnected\n"
+        }
+        return text
+    }
+
+    static var topologyChannel: StaticString { "__cluster__:topology" }
+
+    /// Sends the new map to this shard's subscribers, as CLUSTER NODES shows it.
+    mutating func publishTopology() {
+        unsafe Array("\(Self.topologyChannel)".utf8).withUnsafeBytes { channel in
+            unsafe Array(nodesText().utf8).withUnsafeBytes {
+                unsafe deliverPublished(channel, $0, isSharded: false)
+            }
         }
     }
 

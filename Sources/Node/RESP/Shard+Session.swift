@@ -12,6 +12,9 @@ extension Shard {
         let state = unsafe resp
         switch facts.command {
         case .select: unsafe select(session, words, into: &state.pointee.out)
+        case .readonly, .readwrite:
+            unsafe session.pointee.readsLocally = facts.command == .readonly
+            unsafe state.pointee.out.ok()
         case .quit:
             unsafe state.pointee.out.ok()
             line.flags.insert(.closeAfterReply)
@@ -51,6 +54,7 @@ extension Shard {
         unsafe session.pointee.apiKey = 0
         unsafe session.pointee.apiKeyEndsAtMs = .max
         unsafe session.pointee.replies = .on
+        unsafe session.pointee.readsLocally = false
         unsafe session.pointee.context.version = 2
         unsafe session.pointee.context.asker =
             unsafe session.pointee.isTrusted ? .defaultUser : .nobody

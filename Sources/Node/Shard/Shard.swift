@@ -261,6 +261,7 @@ import Wire
         store.registry.update(&store.tables)
         recheckStreams()
         forgetTracked()
+        keepStrongTables()
     }
 
     private mutating func act(on completion: Completion) {

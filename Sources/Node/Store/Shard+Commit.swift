@@ -25,6 +25,7 @@ extension Shard {
     /// Passes each change of the last keyspace call to all its consumers, in the order below. Must
     /// be called after every call that can change the keyspace, before the next one.
     mutating func recordChanges() {
+        if isDrafting { return }
         for place in 0..<store.keyspace.changeCount {
             let change = store.keyspace.change(place)
             if change.kind != .updated || change.isCreation {

@@ -86,6 +86,14 @@ extension Shard {
         _ settings: TableSettingsBody.Settings
     ) {
         let ticket = awaitAnswer(line, shape)
+        if isInCluster, let wanted = settings.consistency, (wanted == .strong) != isStrong(table) {
+            return checkConsistencyChange(of: table) { shard, refusal in
+                guard let refusal else {
+                    return shard.storeSettings(table, settings, ticket: ticket)
+                }
+                shard.deliver(ticket) { $0.replyOutcome($1, $2, refusal) }
+            }
+        }
         withMajority { shard, hasMajority in
             if hasMajority { return shard.storeSettings(table, settings, ticket: ticket) }
             shard.deliver(ticket) { shard, line, shape in
@@ -133,7 +141,10 @@ extension Shard {
         releaseHome()
         afterReceipts { shard, receipts in
             shard.deliver(ticket) { shard, line, shape in
-                if receipts.isMajority { return shard.replySettings(line, shape, table) }
+                let isKnown =
+                    settings.consistency == .strong
+                    ? receipts.count == receipts.others : receipts.isMajority
+                if isKnown { return shard.replySettings(line, shape, table) }
                 shard.replyError(line, shape, .serviceUnavailable, ErrorText(Self.unconfirmed))
             }
         }

@@ -122,7 +122,7 @@ import Wire
 
 /// A listing in progress: the current page of each shard, and how many records are still wanted.
 @safe struct Listing {
-    enum Stage { case begun, streaming, servesManyKeys, ended }
+    enum Stage { case awaitsAgreement, begun, streaming, servesManyKeys, ended }
 
     /// With a limit, the whole reply is built before it is sent, because its head contains the link
     /// to the next page. So its text is bounded as well.

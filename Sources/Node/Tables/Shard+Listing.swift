@@ -10,7 +10,8 @@ extension Shard {
     mutating func beginListing(
         _ line: Line, _ shape: ReplyShape, _ table: TableNumber?, path: UnsafeRawBufferPointer,
         withRecords: Bool, _ credential: Credential, _ query: ListQuery,
-        for question: SocketQuestion? = nil, exists: Bool = false
+        for question: SocketQuestion? = nil, exists: Bool = false,
+        consistency: TableConsistency = .inherited
     ) {
         guard let table else {
             return replyError(line, shape, .notFound, .noSuchTable)
@@ -42,7 +43,42 @@ extension Shard {
             line.phase = .streaming
             line.stream = unsafe .listing(listing)
         }
+        if needsAgreement(table, consistency, isRead: true) {
+            return unsafe awaitAgreement(line, listing)
+        }
         unsafe continueListing(line, listing)
+    }
+
+    /// Begins the listing once this node has all strong writes that were acknowledged.
+    private mutating func awaitAgreement(_ line: Line, _ listing: UnsafeMutablePointer<Listing>) {
+        unsafe listing.pointee.stage = .awaitsAgreement
+        let (index, serial) = unsafe (line.number, listing.pointee.serial)
+        let isWaiting = afterAgreement { shard, isAgreed in
+            let line = shard.transport.line(index)
+            guard line.state == .open, let listing = unsafe shard.listing(of: line),
+                unsafe listing.pointee.serial == serial
+            else { return }
+            unsafe listing.pointee.stage = .begun
+            if isAgreed {
+                unsafe shard.continueListing(line, listing)
+            } else {
+                unsafe shard.refuse(line, listing, .serviceUnavailable, ErrorText(Self.noMajority))
+            }
+            if line.state == .open { shard.makeRunnable(line) }
+        }
+        if !isWaiting { unsafe refuse(line, listing, .serviceUnavailable, .tooBusy) }
+    }
+
+    /// Ends a listing of which nothing is sent yet.
+    private mutating func refuse(
+        _ line: Line, _ listing: UnsafeMutablePointer<Listing>, _ status: HTTPStatus,
+        _ sentence: ErrorText
+    ) {
+        let (shape, question) = unsafe (listing.pointee.shape, listing.pointee.question)
+        dropListing(line)
+        guard hasReplyRoom(line) else { return close(line) }
+        guard let question else { return replyError(line, shape, status, sentence) }
+        unsafe question.withID { unsafe sendError(line, id: $0, status, sentence) }
     }
 
     /// The listing in progress on a connection.
@@ -62,7 +98,8 @@ extension Shard {
 
     /// Continues as far as the pages and the client's reading allow.
     mutating func continueListing(_ line: Line, _ listing: UnsafeMutablePointer<Listing>) {
-        guard unsafe fillPages(line, listing) else { return }
+        guard unsafe listing.pointee.stage != .awaitsAgreement, unsafe fillPages(line, listing)
+        else { return }
         // The reply to a WebSocket is gathered first, so it needs no room in the connection's
         // output yet.
         let isMessage = unsafe listing.pointee.question != nil
@@ -185,15 +222,7 @@ extension Shard {
         var total = 0
         for page in unsafe listing.pointee.pages { total += page.tableCount }
         if total == 0, unsafe !listing.pointee.isConfigured {
-            let question = unsafe listing.pointee.question
-            dropListing(line)
-            guard let question else {
-                replyError(line, shape, .notFound, .noSuchTable)
-                return false
-            }
-            unsafe question.withID {
-                unsafe sendError(line, id: $0, .notFound, .noSuchTable)
-            }
+            unsafe refuse(line, listing, .notFound, .noSuchTable)
             return false
         }
         guard unsafe listing.pointee.limit == 0 else {

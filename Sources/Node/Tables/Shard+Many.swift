@@ -58,12 +58,17 @@ extension Shard {
         if let type = unsafe request.field(.contentType), unsafe !Self.isJSON(type.bytes, .put) {
             return replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
         }
+        guard let consistency = request.consistency else {
+            return replyError(line, shape, .badRequest, .badConsistency)
+        }
+        work.consistency = consistency
         guard let table = unsafe table(name, for: work.asker, writes: kind == .store) else {
             return kind == .store
                 ? replyOutcome(line, shape, tableRefusal(work.asker))
                 : replyError(line, shape, .notFound, .noSuchTable)
         }
         work.table = table
+        let shape = needsAgreement(work) ? shape.union(.agreed) : shape
         addLocalRights(&work, line, request)
         guard unsafe reserve(request.body.count) else {
             callForRoom()
@@ -207,6 +212,13 @@ extension Shard {
         let slot = unsafe keysRequest.pointee.window.count
         let target = unsafe shard(of: work.key, in: work.table)
         guard mail.pending.hasFreeForRequest else { return false }
+        if isInCluster, needsAgreement(work) {
+            unsafe keysRequest.pointee.window.append(LongText(text(keysRequest, work.key)))
+            unsafe keysRequest.pointee.inFlight += 1
+            let ticket = unsafe mail.pending.ticket(for: .manyKeys(keysRequest, slot: UInt32(slot)))
+            propose(work, ticket: ticket)
+            return true
+        }
         guard target != number else {
             unsafe keysRequest.pointee.window.append(LongText(text(keysRequest, work.key)))
             if hasLocks, mustWait(work.hash) {
@@ -292,6 +304,10 @@ extension Shard {
         case (.read, .notFound): unsafe keysRequest.pointee.window[slot] = LongText()
         case (.store, .ok): break
         case (.store, .created): unsafe keysRequest.pointee.stored += 1
+        case (.store, .serviceUnavailable)
+        where unsafe !keysRequest.pointee.isChecking && needsAgreement(keysRequest.pointee.work):
+            // Other keys of the request may be stored.
+            unsafe keysRequest.pointee.refusal = (status, ErrorText(Self.unconfirmed).body)
         default:
             // After the check, each key is stored on its own. A refusal is reported only if nothing
             // was stored at all.

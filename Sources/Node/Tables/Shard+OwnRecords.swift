@@ -74,22 +74,17 @@ extension Shard {
     private mutating func prepareValue(
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, sentence: ErrorText)? {
-        if let wanted = unsafe request.field(.xConsistency)?.bytes {
-            // On one node 'strong' means that the write is on the disk.
-            work.needsSync = wanted.equals("strong")
-            if work.needsSync, isInCluster {
-                return (.notImplemented, ErrorText(Self.noStrongTables))
-            }
-            guard work.needsSync || wanted.equals("eventual") else {
-                return (.badRequest, "X-Consistency is eventual or strong")
-            }
-        }
+        guard let consistency = request.consistency else { return (.badRequest, .badConsistency) }
+        work.consistency = consistency
+        // On one node 'strong' means that the write is on the disk.
+        work.needsSync = consistency == .strong
         if work.kind == .get {
             // The only parameter is `local`. Every node holds all records and answers from its own copy.
             let all = unsafe request.bytes.bytes
             var items = request.queryItems
             while let item = items.next(in: all) {
                 if !all.slice(item.value).equals("1") { return (.badRequest, "local is 1") }
+                work.consistency = .eventual
             }
         }
         guard work.kind == .put else { return nil }

@@ -19,6 +19,9 @@ extension Shard {
         withRecords: Bool, isOwn: Bool = false
     ) {
         let shape = request.shapeOfLongReply(shape)
+        guard let consistency = request.consistency else {
+            return replyError(line, shape, .badRequest, .badConsistency)
+        }
         let credential = unsafe credential(line, request, token: nil)
         let asker = credential.asker
         // The decoded parts of the path are no longer needed, so the scratch memory is free again.
@@ -41,7 +44,7 @@ extension Shard {
             if isOwn { countUse(by: asker, isServed: true) }
             unsafe beginListing(
                 line, shape, table, path: request.rawPath, withRecords: withRecords,
-                credential, query, exists: isOwn)
+                credential, query, exists: isOwn, consistency: consistency)
         }
     }
 
@@ -59,9 +62,6 @@ extension Shard {
         case .refused(let refusal):
             replyError(line, shape, .badRequest, unsafe refusal.sentence(in: request.body))
         case .settings(let settings):
-            if settings.consistency == .strong, isInCluster {
-                return replyError(line, shape, .notImplemented, ErrorText(Self.noStrongTables))
-            }
             guard let table = unsafe table(path.table, adding: true) else {
                 return replyError(line, shape, .insufficientStorage, .tooManyTables)
             }

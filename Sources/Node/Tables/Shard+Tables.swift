@@ -27,17 +27,19 @@ extension Shard {
         if !identify(request, &work), work.kind != .get {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
-        if isInCluster {
-            if work.kind != .get { shape.insert(.withToken) }
-            if unsafe request.field(.xConsistency)?.bytes.equals("strong") == true {
-                return replyError(line, shape, .notImplemented, ErrorText(Self.noStrongTables))
-            }
+        if isInCluster, work.kind != .get { shape.insert(.withToken) }
+        guard let consistency = request.consistency else {
+            return replyError(line, shape, .badRequest, .badConsistency)
         }
+        work.consistency = consistency
         if let refusal = prepare(&work, request) {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
         guard let table = unsafe table(path.table, for: work.asker, writes: work.kind == .put)
         else {
+            if consistency == .strong, isInCluster, work.kind != .put {
+                return unsafe propose(work, inUnknown: path.table, line, shape)
+            }
             return replyOutcome(
                 line, shape, work.kind == .put ? tableRefusal(work.asker) : .keyNotFound)
         }
@@ -46,6 +48,8 @@ extension Shard {
             unsafe http.plainTable.remember(request.rawPath, key: path.key, table)
         }
         work.table = table
+        // On one node 'strong' means that the write is on the disk.
+        work.needsSync = consistency == .strong || store.tables[table].consistency == .strong
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
         addLocalRights(&work, line, request)
 
@@ -136,7 +140,7 @@ extension Shard {
         }
         if work.form == .value {
             showValue(&outcome, of: work)
-            countUse(work, outcome)
+            if !work.isDraft { countUse(work, outcome) }
         }
         return outcome
     }
@@ -354,11 +358,7 @@ extension Shard {
                 return .error(.preconditionFailed, "There is no such record")
             }
             return .record(.preconditionFailed, record)
-        case .outOfMemory:
-            return .error(
-                .insufficientStorage,
-                "The node is at its memory limit: delete records, or start it with a higher --max-memory"
-            )
+        case .outOfMemory: return .outOfMemory
         case .overQuota:
             return .error(
                 .insufficientStorage,
@@ -478,10 +478,24 @@ extension Shard {
             HTTPReplyHead.field(
                 "Retry-After", decimal: UInt64(extras.retryAfterS), into: &writer)
         }
-        if shape.contains(.withToken) { writeToken(into: &writer) }
+        if shape.contains(.withToken) { writeToken(shape, into: &writer) }
         if extras.quotaOwner != 0 { writeQuota(of: extras.quotaOwner, into: &writer) }
         if extras.noStore { HTTPReplyHead.field("Cache-Control", "no-store", into: &writer) }
         HTTPReplyHead.finish(into: &writer)
         return writer
     }
+}
+
+extension Request {
+    /// What `X-Consistency` asks for: `inherited` without the field, nil for an unknown word.
+    @inline(__always)
+    var consistency: TableConsistency? {
+        guard let word = unsafe field(.xConsistency) else { return .inherited }
+        if unsafe word.bytes.equals("strong") { return .strong }
+        return unsafe word.bytes.equals("eventual") ? .eventual : nil
+    }
+}
+
+extension ErrorText {
+    static var badConsistency: ErrorText { "X-Consistency is eventual or strong" }
 }

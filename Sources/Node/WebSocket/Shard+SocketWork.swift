@@ -86,6 +86,7 @@ extension Shard {
                 line, request.id, work.kind == .put ? tableRefusal(asker) : .keyNotFound)
         }
         work.table = table
+        work.needsSync = store.tables[table].consistency == .strong
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
 
         let id = unsafe request.id

@@ -76,7 +76,8 @@ extension Shard {
     mutating func noteForWaiting(_ change: Change) {
         guard change.kind == .updated, unsafe !resp.pointee.waiting.isEmpty else { return }
         let kind = change.record.kind
-        guard kind == .list || kind == .sortedSet else { return }
+        // A client may wait since before its table became strong, and would pop without agreement.
+        guard kind == .list || kind == .sortedSet, !isStrong(change.table) else { return }
         let resp = unsafe resp
         unsafe resp.pointee.waiting.note(change.table, change.record.key)
     }

@@ -375,6 +375,9 @@ extension Shard {
         if flags.contains(.adminOnly), !run.mayAdminister {
             return .refused("ACL failure in script: only the admin may run this command")
         }
+        if isInCluster, strongUse(facts, words, run.context) != .none {
+            return .answer(Array("-\(Self.notOnStrongTables)\r\n".utf8))
+        }
         if let refusal = userRefusal(facts, words, run.context) {
             return .answer(Array("-\(refusal)\r\n".utf8))
         }

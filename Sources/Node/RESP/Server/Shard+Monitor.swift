@@ -40,15 +40,14 @@ extension Shard {
             }
             return .isAnswered
         }
-        if care.contains(.cluster) {
-            let verdict = unsafe takeInCluster(line, session, facts, words)
-            if verdict != .carryOut { return verdict }
-        }
+        let verdict =
+            care.contains(.cluster) ? unsafe takeInCluster(line, session, facts, words) : .carryOut
+        if verdict == .waits || line.state != .open { return verdict }
         let isQueued =
             unsafe session.pointee.queue != nil && facts.command != .exec
             && facts.command != .discard && facts.command != .multi
         if care.contains(.monitors), !isQueued { unsafe showToMonitors(session, facts, words) }
-        return .carryOut
+        return verdict
     }
 
     // MARK: CONFIG SET maxmemory

@@ -108,6 +108,12 @@ extension CommandTable {
             .reset, 1, sessionFlags, .none, .connection, "6.2.0", "",
             "Makes the connection as good as new."),
         CommandRow(
+            .readonly, 1, [.loading, .stale, .fast], .none, .connection, "3.0.0", "",
+            "Reads strong tables from this node's own copy, even without a majority."),
+        CommandRow(
+            .readwrite, 1, [.loading, .stale, .fast], .none, .connection, "3.0.0", "",
+            "Ends READONLY."),
+        CommandRow(
             .client, -2, [], .none, .connection, "2.4.0", "", "About connections.",
             "Depends on the subcommand",
             subcommands: [
@@ -271,7 +277,7 @@ extension CommandTable {
                     sub: "countkeysinslot", 3, [.stale], .cluster, "3.0.0", "slot",
                     "How many keys a slot has."),
                 CommandRow(
-                    sub: "forget", 3, clusterFlags, .cluster, "3.0.0", "node-id",
+                    sub: "forget", -3, clusterFlags, .cluster, "3.0.0", "node-id [FORCE]",
                     "Takes a node out of the cluster that is gone for good."),
                 CommandRow(
                     sub: "help", 2, [.loading, .stale], .cluster, "5.0.0", "",

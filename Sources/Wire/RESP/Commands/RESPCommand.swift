@@ -43,7 +43,7 @@ public enum RESPCommand: String, CaseIterable, Sendable, BitwiseCopyable {
     case evalRO = "eval_ro"
     case evalshaRO = "evalsha_ro"
     // The connection.
-    case ping, echo, hello, auth, select, quit, reset, client
+    case ping, echo, hello, auth, select, quit, reset, client, readonly, readwrite
     // The server.
     case command, info, config, dbsize, flushdb, flushall, time, save, bgsave, lastsave
     case bgrewriteaof, role, replicaof, slaveof

@@ -1,0 +1,62 @@
+import Wire
+
+/// The members of the server's cluster, which it pushes on a connection of its own. The prompt goes on with
+/// another member when its server is gone.
+final class Topology {
+    struct Member: Equatable {
+        var host: String
+        var port: UInt16
+    }
+
+    /// The living members besides the server.
+    private(set) var others: [Member] = []
+    private var link: Link?
+    private var parser = RESPReplyParser()
+
+    /// Subscribes, and waits for no reply. `login` is the AUTH command, or empty.
+    func follow(host: String, port: UInt16, login: [String]) {
+        others = []
+        parser = RESPReplyParser()
+        link = try? Link.open(host: host, port: port).get()
+        let commands = [
+            login, ["INFO", "server"], ["CLUSTER", "NODES"], ["SUBSCRIBE", "__cluster__:topology"],
+        ]
+        _ = link?.send(
+            commands.filter { !$0.isEmpty }.flatMap { Session.request($0.map { Array($0.utf8) }) })
+    }
+
+    /// Takes the maps that have arrived.
+    func update() {
+        while let link {
+            switch parser.next() {
+            case .reply(.bulk(let info)) where info.first == UInt8(ascii: "#"):
+                // On another kind of server anybody could publish a map, and get the password that way.
+                let lines = info.split(separator: UInt8(ascii: "\n"))
+                if !lines.contains(where: { $0.starts(with: "needletail_version:".utf8) }) {
+                    self.link = nil
+                }
+            case .reply(.bulk(let map)): others = Self.others(in: map)
+            case .reply(.array(let parts)):
+                if case .bulk(let map)? = parts.last { others = Self.others(in: map) }
+            case .reply(.error), .violation: self.link = nil
+            case .reply: break
+            case .needMore:
+                guard case .bytes(let bytes) = link.receive(withinMs: 0) else { return }
+                parser.feed(bytes)
+            }
+        }
+    }
+
+    /// Reads the text of CLUSTER NODES.
+    static func others(in map: [UInt8]) -> [Member] {
+        String(decoding: map, as: UTF8.self).split(separator: "\n").compactMap { line in
+            let words = line.split(separator: " ")
+            guard words.count > 2, words[2] == "slave" else { return nil }
+            let address = words[1].prefix { $0 != "@" }
+            guard let colon = address.lastIndex(of: ":"),
+                let port = UInt16(address[colon...].dropFirst())
+            else { return nil }
+            return Member(host: address[..<colon].filter { $0 != "[" && $0 != "]" }, port: port)
+        }
+    }
+}

@@ -1,0 +1,96 @@
+import Cluster
+import Engine
+import Keyspace
+import Machine
+
+/// The survivors of a cluster are about to found a new one.
+struct Regrouping {
+    var membership: Membership
+    /// The highest stamp of the strong log that a survivor has named.
+    var stamp: Stamp
+    var dueMs: Int64
+    var repeatMs: Int64 = 0
+}
+
+/// `CLUSTER FORGET id FORCE`: the majority is gone for good, so the engines can change nothing any more.
+///
+/// The survivors start empty engines under a new cluster id, which keeps the former members out. Each sends
+/// the others all records that they may lack. Strong writes go on once a node has those of all survivors.
+extension ClusterThread {
+    /// Time for every survivor to hear of it, to read the end of the old streams, and to sync that.
+    private static let regroupMs: Int64 = 4000
+    private static let announceEveryMs: Int64 = 200
+
+    func regroup(without gone: [Origin]) {
+        var membership = ledger.next.membership
+        for origin in gone { membership.remove(origin, at: nowMs) }
+        regroup(as: membership, after: ledger.next.agreedStamp)
+    }
+
+    func regroup(as membership: Membership, after stamp: Stamp) {
+        guard replica != nil, membership[ledger.next.origin] != nil else { return }
+        var plan =
+            regrouping
+            ?? Regrouping(membership: membership, stamp: stamp, dueMs: nowMs + Self.regroupMs)
+        plan.stamp = max(plan.stamp, stamp)
+        regrouping = plan
+    }
+
+    func tendRegrouping() {
+        // A member follows this epoch only after it has sent all its records.
+        if ledger.next.isRegrouping, replica?.isSettled == true {
+            ledger.next.isRegrouping = false
+            log.info("regrouped", ("members", others.count + 1))
+        }
+        guard let plan = regrouping, nowMs >= plan.repeatMs else { return }
+        regrouping?.repeatMs = nowMs + Self.announceEveryMs
+        let stamp = max(plan.stamp, ledger.next.agreedStamp)
+        if nowMs >= plan.dueMs { return refound(plan.membership, after: stamp) }
+        for origin in others { send(.regroup(plan.membership, after: stamp), to: origin) }
+    }
+
+    private func refound(_ membership: Membership, after stamp: Stamp) {
+        flush()
+        link = nil
+        isConnected = false
+        keeper?.stop()
+        keeper?.wipe()
+        let file = ledger.next.regrouped(as: membership, after: stamp)
+        do throws(SystemError) {
+            try ledger.write(file, settings.directory)
+        } catch {
+            return log.error("cluster file", ("error", "\(error)"))
+        }
+        ledger = Ledger(file, shards: exchange.shardCount)
+        regrouping = nil
+        for number in walks.keys { exchange.sendAll(.endWalk(number: number)) }
+        exchange.sendAll(.verdict(isAgreed: false))
+        (walks, asked, copying) = ([:], [:], nil)
+        (removals, providedFor, leader) = ([], 0, "")
+        alive.formIntersection(membership.origins)
+        nowMs = Int64(Clock.wallMs())
+        startedMs = nowMs
+        log.warn("members removed by force", ("left", membership.members.count))
+        enter()
+    }
+}
+
+extension ClusterFile {
+    /// The file without any place in the old streams.
+    fileprivate func regrouped(as membership: Membership, after stamp: Stamp) -> ClusterFile {
+        var file = self
+        // Every survivor computes the same id.
+        file.clusterID =
+            "\(clusterID.prefix { $0 != "_" })_\(membership.number)_\(membership.origins[0])"
+        file.membership = membership
+        file.membersSequence = 0
+        file.stored = Mark(0, 0)
+        file.storedSequence = 0
+        file.cursors = [:]
+        file.owesRelay = true
+        file.agreedSequence = 0
+        file.agreedStamp = stamp
+        file.isRegrouping = true
+        return file
+    }
+}

@@ -1,0 +1,213 @@
+import Cluster
+import Engine
+import Keyspace
+import Synchronization
+
+/// The thread's state of the log in which all members agree on strong writes.
+struct StrongLog {
+    /// The shards keep the requests. The group's only operation is a round, and its answer names the
+    /// shards whose drafts are in the proposal.
+    typealias Group = StrongGroup<Void, [Int]>
+
+    /// The shards draft their requests on the records as of `sequence`.
+    struct Round {
+        var number: UInt64
+        var sequence: UInt64
+        var drafts: [(shard: Int, entries: [Entry])] = []
+    }
+
+    static let subject = "s.strong"
+    /// The longest value and the small ones beside it. It fits a message of the engine.
+    static let proposalBytesMax = Keyspace.sharedValueBytesMax + (1 << 20)
+
+    var group = Group(0, epoch: 0)
+    var turns = Turns()
+    var round: Round?
+    /// The shards with requests that no draft covers.
+    var wanting: Set<Int> = []
+    /// The sequence at which this node began to wait for its append; nil: it does not wait.
+    var waitingSince: UInt64?
+    var claimedAt: UInt64?
+    var lastMessageMs: Int64 = 0
+    /// How far each member has the log on its disk.
+    var synced: [Origin: UInt64] = [:]
+
+    static func bytes(of entries: [Entry]) -> Int { entries.reduce(0) { $0 + $1.value.count + 32 } }
+}
+
+/// Strong writes: the shards draft them, the engine's log orders them, and every node merges them from
+/// there. See docs/decisions/0029.
+extension ClusterThread {
+    /// An idle log gets an empty proposal this often. It lets tombstones go, and it shows a member that
+    /// it has missed the last message.
+    private static let idleMs: Int64 = 1000
+    fileprivate static let trimEveryBytes = 32 << 20
+    /// From here on a living member that does not keep up no longer holds the log.
+    private static let untrimmedBytesMax = 1 << 30
+
+    func beginStrong() {
+        strong = StrongLog(group: .init(ledger.next.origin, epoch: ledger.next.epoch))
+        strong.wanting = Set(0..<exchange.shardCount)
+    }
+
+    // MARK: Proposing
+
+    func tendStrong() {
+        guard replica?.isNew == false, isConnected else { return }
+        // The members wait for different times, so that usually one of them appends.
+        let rank = ledger.next.membership.members.firstIndex { $0.origin == ledger.next.origin }
+        let isIdle = abs(nowMs - strong.lastMessageMs) >= Self.idleMs + 200 * Int64(rank ?? 0)
+        if strong.waitingSince == nil, isIdle || !strong.wanting.isEmpty {
+            strong.waitingSince = ledger.sequence
+            strong.group.submit((), ticket: 0)
+        }
+        var group = strong.group
+        let outputs = group.tick(at: nowMs, ledger) { _ in decide() }
+        strong.group = group
+        carryOut(strong: outputs)
+    }
+
+    /// nil: the shards have not drafted on the present records yet.
+    private func decide() -> StrongLog.Group.Decision? {
+        guard let round = strong.round, round.sequence == ledger.sequence else {
+            beginRound()
+            return nil
+        }
+        guard round.drafts.count == exchange.shardCount else { return nil }
+        strong.round = nil
+        var entries: [Entry] = []
+        var shards: [Int] = []
+        var room = StrongLog.proposalBytesMax
+        for (shard, draft) in round.drafts.shuffled() {
+            let bytes = StrongLog.bytes(of: draft)
+            guard bytes <= room else {
+                strong.wanting.insert(shard)
+                continue
+            }
+            room -= bytes
+            entries += draft
+            shards.append(shard)
+        }
+        // The last entry is no record. It has the stamp after which all later strong writes come.
+        var clock = HybridClock(
+            origin: ledger.next.origin,
+            last: entries.reduce(ledger.next.agreedStamp) { max($0, $1.stamp) })
+        entries.append(Entry(key: [], value: [], stamp: clock.next(at: nowMs)))
+        return .init(entries: entries, answers: [shards])
+    }
+
+    private func beginRound() {
+        // A minority drafts nothing, so it can tell its clients that nothing was changed.
+        guard let since = strong.waitingSince, 2 * (living.count + 1) > others.count + 1,
+            regrouping == nil, !ledger.next.isRegrouping,
+            strong.round.map({ $0.drafts.count == exchange.shardCount }) ?? true
+        else { return }
+        let isTurn = strong.turns.isTurn(of: ledger.next.origin, since: since, at: nowMs)
+        if !isTurn || since < ledger.sequence, strong.claimedAt != ledger.sequence {
+            strong.claimedAt = ledger.sequence
+            for origin in others { send(.claimTurn(since: since), to: origin) }
+        }
+        guard isTurn else { return }
+        flush()
+        lastTicket += 1
+        strong.round = StrongLog.Round(number: lastTicket, sequence: ledger.sequence)
+        exchange.sendAll(
+            .draft(
+                number: lastTicket, after: ledger.next.agreedStamp,
+                replicas: min(others.count + 1, EngineLink.replicasMax) / 2))
+    }
+
+    func drafted(_ number: UInt64, _ entries: [Entry], by shard: Int) {
+        guard strong.round?.number == number else { return }
+        strong.wanting.remove(shard)
+        strong.round?.drafts.append((shard, entries))
+    }
+
+    func carryOut(strong outputs: [StrongLog.Group.Output]) {
+        for output in outputs {
+            switch output {
+            case .append(let proposal, let expected):
+                link?.append(
+                    StrongLog.subject, proposal.packed, expecting: expected,
+                    ticket: ticket(for: .strong))
+            case .read: readStrong()
+            case .askCopy: if let origin = living.randomElement() { askCopy(of: origin) }
+            case .answer(_, let outcome):
+                strong.waitingSince = nil
+                strong.lastMessageMs = nowMs
+                flush()
+                guard case .answered(let shards) = outcome else {
+                    exchange.sendAll(.verdict(isAgreed: false))
+                    continue
+                }
+                exchange.agreedStamp.store(ledger.next.agreedStamp.rawValue, ordering: .releasing)
+                for shard in shards { exchange.send(.verdict(isAgreed: true), to: shard) }
+            }
+        }
+    }
+
+    // MARK: Following
+
+    private var takesProposals: Bool { replica?.isNew == false && !isCrowded }
+
+    func follow(_ message: Stored) {
+        guard takesProposals, let proposal = Proposal(packed: message.payload) else { return }
+        strong.lastMessageMs = nowMs
+        strong.turns.appended(by: proposal.id.origin, sequence: message.sequence)
+        carryOut(
+            strong: strong.group.take(proposal, message.sequence, after: message.previous, &ledger))
+    }
+
+    private func readStrong() {
+        // Under load each live message shows the gap again.
+        guard !asked.values.contains(where: { if case .proposals = $0 { true } else { false } })
+        else { return }
+        link?.read(StrongLog.subject, after: ledger.sequence, ticket: ticket(for: .proposals))
+    }
+
+    func haveRead(proposals messages: [Stored], isWhole: Bool) {
+        let proposals = messages.compactMap { message in
+            Proposal(packed: message.payload).map {
+                (sequence: message.sequence, previous: message.previous, proposal: $0)
+            }
+        }
+        guard takesProposals, !proposals.isEmpty else { return }
+        let before = ledger.sequence
+        carryOut(strong: strong.group.read(proposals, &ledger))
+        if !isWhole, ledger.sequence > before { readStrong() }
+    }
+
+    /// Once a second: reads a silent log, which works without a majority, and trims a long one.
+    func maintainStrong() {
+        if takesProposals, nowMs - strong.lastMessageMs > 2 * Self.idleMs { readStrong() }
+        let own = ledger.written.agreedSequence
+        for origin in others { send(.synced(sequence: own), to: origin) }
+        guard ledger.untrimmedBytes >= Self.trimEveryBytes,
+            let sequence = Trim.before(
+                synced: [own] + living.map { strong.synced[$0] ?? 0 }, members: others.count + 1,
+                waitsForAll: ledger.untrimmedBytes < Self.untrimmedBytesMax),
+            sequence >= ledger.trimmableSequence
+        else { return }
+        ledger.untrimmedBytes = 0
+        log.info("strong log trimmed", ("before", Int(sequence)))
+        link?.trim(StrongLog.subject, before: sequence, ticket: ticket(for: .tidying))
+    }
+}
+
+extension Ledger: GroupRecords {
+    var sequence: UInt64 { next.agreedSequence }
+
+    mutating func apply(_ proposal: Proposal, sequence: UInt64) {
+        for entry in proposal.entries.dropLast() { merge(entry) }
+        if untrimmedBytes < ClusterThread.trimEveryBytes { trimmableSequence = sequence }
+        // The engine stores a subject and headers with each message.
+        untrimmedBytes += StrongLog.bytes(of: proposal.entries) + 200
+        replace(with: GroupCopy(sequence: sequence, entries: proposal.entries.suffix(1)))
+    }
+
+    /// The records came with the copy of all tables, so this copy has only the log's stamp.
+    mutating func replace(with copy: GroupCopy) {
+        next.agreedSequence = copy.sequence
+        for entry in copy.entries { next.agreedStamp = max(next.agreedStamp, entry.stamp) }
+    }
+}

@@ -1,0 +1,195 @@
+import Cluster
+import Keyspace
+import Machine
+
+/// A shard's strong requests. They run in a draft, so no reader, subscriber or journal sees a write before
+/// the cluster has agreed on it. The agreed records come back like those of another node.
+extension Shard {
+    /// A draft takes no further request once it has so many bytes, or has taken so long.
+    private static var draftBytesMax: Int { 256 << 10 }
+    private static var draftNsMax: UInt64 { 1_000_000 }
+    /// A wait for agreement outlives a client that leaves, so connections do not bound them.
+    private static var strongRequestsMax: Int { 65_536 }
+
+    /// `store.keyspace` is the draft at the moment.
+    @inline(__always)
+    var isDrafting: Bool { mutating get { store.peers.isDrafting } }
+
+    /// Whether the cluster has to agree on the reads and writes of a table.
+    mutating func isStrong(_ table: TableNumber) -> Bool {
+        guard isInCluster else { return false }
+        if Int(table) >= store.tables.count { store.registry.update(&store.tables) }
+        return store.tables[table].consistency == .strong
+    }
+
+    /// Called when the settings of tables have changed.
+    @inline(never)
+    mutating func keepStrongTables() {
+        guard settings.evicts else { return }
+        for table in 0..<TableNumber(store.tables.count) {
+            store.keyspace.keep(table, store.tables[table].consistency == .strong)
+        }
+    }
+
+    // MARK: Waiting
+
+    /// Hands a request to the shard of its keys, behind the connection's earlier requests.
+    mutating func propose(_ request: StrongRequest, bytes: Int, on target: Int) {
+        request.held = unsafe HeldBytes(countedIn: state)
+        _ = request.held?.grow(by: bytes, isNeeded: true)
+        guard target != number else { return enqueue(request) }
+        let message = unsafe Message.Strong(request: .passRetained(request))
+        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0, to: target) }
+    }
+
+    @inline(never)
+    mutating func receiveStrong(_ message: UnsafeRawBufferPointer) {
+        enqueue(unsafe message.load(as: Message.Strong.self).request.takeRetainedValue())
+    }
+
+    /// Calls `step` once all shards have every strong write that was acknowledged before this call, or with
+    /// false if no majority confirms that. Returns false, and never calls it, if too many requests wait.
+    mutating func afterAgreement(_ step: @escaping (inout Shard, Bool) -> Void) -> Bool {
+        guard store.peers.requests.count < Self.strongRequestsMax else { return false }
+        enqueue(StrongRequest(then: step))
+        return true
+    }
+
+    private mutating func enqueue(_ request: StrongRequest) {
+        request.endMs = turn.nowMs + StrongRequest.patienceMs
+        store.peers.requests.append(request)
+        askForRound()
+    }
+
+    private mutating func askForRound() {
+        guard !store.peers.wantsRound, let last = store.peers.requests.last, last.reply == nil
+        else { return }
+        store.peers.wantsRound = true
+        store.peers.exchange.send(.wantRound(shard: number))
+    }
+
+    private mutating func takeRequests(while holds: (StrongRequest) -> Bool) -> [StrongRequest] {
+        let taken = Array(store.peers.requests.prefix(while: holds))
+        store.peers.requests.removeFirst(taken.count)
+        return taken
+    }
+
+    private mutating func giveUp(_ request: StrongRequest) {
+        request.fail(&self, request.writes && request.reply != nil ? .unconfirmed : .noMajority)
+    }
+
+    @inline(never)
+    mutating func expireStrongRequests() {
+        let nowMs = turn.nowMs
+        for request in takeRequests(while: { $0.endMs <= nowMs }) { giveUp(request) }
+    }
+
+    /// Answers the requests of the last draft. If it was agreed, its records are merged by now.
+    mutating func answerDraft(isAgreed: Bool) {
+        for request in takeRequests(while: { $0.reply != nil }) {
+            if isAgreed { request.reply?(&self) } else { giveUp(request) }
+        }
+    }
+
+    // MARK: Drafting
+
+    /// Runs the oldest requests and sends the thread their records. The draft before it is void.
+    mutating func draft(round: UInt64, after stamp: Stamp) {
+        takeNewRules()
+        var entries: [Entry] = []
+        while !store.peers.requests.isEmpty {
+            let count = runRequests(after: stamp)
+            entries = endDraft()
+            if StrongLog.bytes(of: entries) <= StrongLog.proposalBytesMax { break }
+            // All requests before the last one are small together.
+            entries = []
+            store.peers.requests.remove(at: count - 1).fail(&self, .tooLarge)
+        }
+        store.peers.exchange.send(.drafted(number: round, shard: number, entries))
+        store.peers.wantsRound = false
+        askForRound()
+    }
+
+    /// Returns how many requests the draft covers.
+    private mutating func runRequests(after stamp: Stamp) -> Int {
+        for request in store.peers.requests.prefix(while: { $0.reply != nil }) {
+            request.reply = nil
+        }
+        if store.peers.draft == nil { store.peers.draft = try? Draft(store.keyspace.makeDraft()) }
+        let draft = store.peers.draft
+        draft?.keyspace.share(as: store.peers.origin, after: max(stamp, store.keyspace.clock.last))
+        let endNs = Clock.monotonicNs() + Self.draftNsMax
+        var count = 0
+        for request in store.peers.requests {
+            request.reply = run(request, in: draft)
+            count += 1
+            if let draft, max(draft.bytes, draft.keyspace.liveBytes) > Self.draftBytesMax { break }
+            if Clock.monotonicNs() > endNs { break }
+        }
+        return count
+    }
+
+    private mutating func run(_ request: StrongRequest, in draft: Draft?) -> StrongRequest.Reply {
+        let fail = request.fail
+        guard let draft else { return { fail(&$0, .outOfMemory) } }
+        // A read needs no copy, unless a long command relies on the record: a read removes expired fields.
+        if !request.writes, !hasLocks, draft.names.isDisjoint(with: request.names) {
+            return request.run(&self)
+        }
+        // The merge of an agreed record cannot be refused, so the memory limit is checked here.
+        let neededBytes = settings.evicts ? 1 : request.growthBytes + draft.bytes
+        if request.growthBytes > 0, store.keyspace.freeBytes < neededBytes {
+            figures.tally.refusedForMemory &+= 1
+            reachMemoryLimit(for: request.growthBytes)
+            return { fail(&$0, .outOfMemory) }
+        }
+        for name in request.names where !draft.names.contains(name) {
+            let isCopied = unsafe name.key.withUnsafeBytes { bytes in
+                let key = unsafe Key(name.table, bytes, store.keyspace.hashing)
+                return draft.keyspace.borrow(key, from: &store.keyspace, at: turn.wallMs)
+            }
+            guard isCopied else { return { fail(&$0, .tooLarge) } }
+            draft.names.insert(name)
+        }
+        let stamp = draft.keyspace.clock.last
+        swap(&store.keyspace, &draft.keyspace)
+        store.peers.isDrafting = true
+        let reply = request.run(&self)
+        store.peers.isDrafting = false
+        swap(&store.keyspace, &draft.keyspace)
+        collect(request, after: stamp, in: draft)
+        return reply
+    }
+
+    /// Empties the draft, and returns the records that were written in it.
+    private mutating func endDraft() -> [Entry] {
+        guard let draft = store.peers.draft else { return [] }
+        for name in draft.names {
+            unsafe name.key.withUnsafeBytes { bytes in
+                let key = unsafe Key(name.table, bytes, store.keyspace.hashing)
+                draft.keyspace.giveBack(key, to: &store.keyspace)
+            }
+        }
+        draft.keyspace.endDraft()
+        draft.names.removeAll()
+        // No eventual write may get the stamp of a drafted one.
+        store.keyspace.restore(draft.keyspace.clock.last)
+        defer { (draft.entries, draft.bytes) = ([], 0) }
+        return draft.entries
+    }
+
+    /// Adds the records that a request has written, so subscribers get an event for each request.
+    private mutating func collect(_ request: StrongRequest, after stamp: Stamp, in draft: Draft) {
+        var entries: [Entry] = []
+        for name in Set(request.names) where draft.bytes <= StrongLog.proposalBytesMax {
+            let record = unsafe name.key.withUnsafeBytes {
+                unsafe draft.keyspace.lastVersion(of: Key(name.table, $0, store.keyspace.hashing))
+            }
+            guard let record, record.stamp > stamp else { continue }
+            let entry = Self.entry(of: record, store.tables, store.owners, store.contentTypes)
+            draft.bytes += StrongLog.bytes(of: [entry])
+            entries.append(entry)
+        }
+        draft.entries += entries.sorted { $0.stamp < $1.stamp }
+    }
+}

@@ -1,0 +1,76 @@
+import Cluster
+import Keyspace
+
+/// A request that is answered once the cluster has agreed on its result. It waits on the shard of its keys,
+/// and runs again whenever another node's proposal came first.
+final class StrongRequest {
+    struct Name: Hashable {
+        var table: TableNumber
+        var key: [UInt8]
+    }
+
+    enum Failure {
+        /// The request has no effect.
+        case noMajority
+        /// It may still take effect.
+        case unconfirmed
+        case outOfMemory
+        /// Its records do not fit one proposal.
+        case tooLarge
+    }
+
+    typealias Reply = (inout Shard) -> Void
+
+    /// Longer than an election of the engine.
+    static let patienceMs: UInt64 = 10_000
+
+    /// All keys that it reads or writes.
+    let names: [Name]
+    let writes: Bool
+    /// About how much memory its records need.
+    let growthBytes: Int
+    /// Carries it out on `store.keyspace`. Only the returned step may tell anybody of the result.
+    let run: (inout Shard) -> Reply
+    let fail: (inout Shard, Failure) -> Void
+    /// Counts the request in the memory for clients.
+    var held: HeldBytes?
+    var endMs: UInt64 = 0
+    /// The result in the shard's last draft; nil: that draft does not cover it.
+    var reply: Reply?
+
+    init(
+        _ names: [Name] = [], writes: Bool = false, growthBytes: Int = 0,
+        run: @escaping (inout Shard) -> Reply, fail: @escaping (inout Shard, Failure) -> Void
+    ) {
+        self.names = names
+        self.writes = writes
+        self.growthBytes = growthBytes
+        self.run = run
+        self.fail = fail
+    }
+
+    /// A request that only waits for a round. `step` learns whether a majority has confirmed it.
+    convenience init(then step: @escaping (inout Shard, Bool) -> Void) {
+        self.init(run: { _ in { step(&$0, true) } }, fail: { shard, _ in step(&shard, false) })
+    }
+}
+
+extension Message {
+    @safe struct Strong {
+        var kind = Kind.strong
+        /// A retained reference, which the receiver takes over.
+        var request: Unmanaged<StrongRequest>
+    }
+}
+
+/// The keyspace in which a shard tries out strong writes. It is empty between two rounds.
+final class Draft {
+    var keyspace: Keyspace
+    /// The keys that were copied into it.
+    var names: Set<StrongRequest.Name> = []
+    /// The records that were written, and their size in a proposal.
+    var entries: [Entry] = []
+    var bytes = 0
+
+    init(_ keyspace: consuming Keyspace) { self.keyspace = keyspace }
+}

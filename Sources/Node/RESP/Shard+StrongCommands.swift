@@ -1,0 +1,244 @@
+import Keyspace
+import Machine
+import Wire
+
+/// Commands on the strong tables of a cluster.
+extension Shard {
+    enum StrongUse {
+        case none
+        /// It names all keys that it uses, so it can run in a draft.
+        case keys
+        /// It runs as usual once this node has caught up.
+        case look
+        case unsupported
+    }
+
+    static var notOnStrongTables: StaticString {
+        "ERR strong tables do not support this: scripts, blocking, flushing, patterns of SORT and moves between databases need eventual tables"
+    }
+
+    mutating func strongUse(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
+    ) -> StrongUse {
+        let use: StrongUse
+        switch facts.command {
+        case .flushall:
+            for database in 0..<Int64(RESPDatabases.count) {
+                guard let table = store.tables.number(ofDatabase: database) else { continue }
+                if isStrong(table) { return .unsupported }
+            }
+            return .none
+        case .move, .copy:
+            let target =
+                facts.command == .move ? moveTarget(words, context) : copyTarget(words, context)
+            if let target, target != context.table {
+                return isStrong(target) || isStrong(context.table) ? .unsupported : .none
+            }
+            use = .keys
+        case .flushdb: use = .unsupported
+        case .debug: use = unsafe words[1].isOption("populate") ? .unsupported : .none
+        case .sort, .sortRO: use = sortsByOtherKeys(words) ? .unsupported : .keys
+        case .keys, .scan, .dbsize, .randomkey, .object, .watch: use = .look
+        default:
+            // The commands of a script are checked one by one.
+            let usesKeys =
+                facts.hasKeys && !facts.flags.contains(.pubsub) && !facts.command.runsScript
+            use = usesKeys ? .keys : .none
+        }
+        return isStrong(context.table) ? use : .none
+    }
+
+    /// PFCOUNT stores the count in the value.
+    private static func writes(_ facts: CommandFacts) -> Bool {
+        facts.flags.contains(.write) || facts.command == .pfcount || facts.command == .debug
+    }
+
+    /// nil: the command needs no agreement, or has got it.
+    mutating func takeStrong(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) -> Care? {
+        let context = unsafe session.pointee.context
+        let agreement = unsafe session.pointee.agreement.take()
+        if unsafe session.pointee.isSubscribed, context.version == 2 { return nil }
+        if unsafe session.pointee.queue != nil {
+            return facts.command == .exec ? unsafe takeStrongExec(line, session, facts) : nil
+        }
+        if unsafe session.pointee.readsLocally, !Self.writes(facts) { return nil }
+        switch strongUse(facts, words, context) {
+        case .none: return nil
+        case .unsupported: return refuse(Self.notOnStrongTables)
+        case .look:
+            guard let agreement else { return unsafe awaitAgreement(line, session) }
+            return agreement ? .carryOut : refuse(.noMajority)
+        case .keys:
+            if facts.flags.contains(.blocking) { return refuse(Self.notOnStrongTables) }
+            guard mail.pending.hasFreeForRequest else { return waitForSlot() }
+            var queue = CommandQueue()
+            queue.append(facts, context, words)
+            return propose(queue, watched: nil, line, context)
+        }
+    }
+
+    private mutating func takeStrongExec(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
+    ) -> Care? {
+        guard var queue = unsafe session.pointee.queue, !queue.isBroken else { return nil }
+        unsafe assignContexts(&queue, session)
+        let watched = unsafe session.pointee.watched
+        var hasStrong = watched.contains { isStrong($0.table) }
+        var hasOthers = watched.contains { !isStrong($0.table) }
+        for (number, entry) in queue.entries.enumerated() {
+            let use = queue.withWords(number) { strongUse(entry.facts, $0, entry.context) }
+            if use != .none { hasStrong = true }
+            if use != .keys, entry.facts.command != .ping { hasOthers = true }
+        }
+        guard hasStrong else { return nil }
+        guard mail.pending.hasFreeForRequest else { return waitForSlot() }
+        unsafe session.pointee.queue = nil
+        unsafe session.pointee.unwatch()
+        countCommand(facts)
+        if hasOthers {
+            return refuse(
+                "EXECABORT A transaction on a strong table takes only commands on keys of that table"
+            )
+        }
+        return unsafe propose(queue, watched: watched, line, session.pointee.context)
+    }
+
+    /// The command stays in the input, and is taken again with the result.
+    private mutating func awaitAgreement(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
+    ) -> Care {
+        if unsafe !session.pointee.awaitsAgreement {
+            let (index, id) = unsafe (line.number, session.pointee.id)
+            let isWaiting = afterAgreement { shard, isAgreed in
+                let line = shard.transport.line(index)
+                guard line.state == .open, let session = unsafe line.resp,
+                    unsafe session.pointee.id == id
+                else { return }
+                // It asks again if the connection's earlier writes are still on their way.
+                if !isAgreed || line.pendingCount == 0 {
+                    unsafe session.pointee.agreement = isAgreed
+                }
+                unsafe session.pointee.awaitsAgreement = false
+                line.flags.remove(.awaitsHome)
+                shard.makeRunnable(line)
+            }
+            guard isWaiting else { return refuse(Self.busy) }
+        }
+        unsafe session.pointee.awaitsAgreement = true
+        line.flags.insert(.awaitsHome)
+        return .waits
+    }
+
+    /// `watched` is nil for a single command.
+    private mutating func propose(
+        _ queue: CommandQueue, watched: [WatchedKey]?, _ line: Line, _ context: RESPContext
+    ) -> Care {
+        guard mayPropose(bytes: queue.bytes) else { return refuse(Self.outOfRoom) }
+        var names = (watched ?? []).map { StrongRequest.Name(table: $0.table, key: $0.key) }
+        for (number, entry) in queue.entries.enumerated() {
+            queue.withWords(number) { words in
+                for place in entry.facts.keys(words)
+                where unsafe words[place].count <= Key.bytesMax && names.count <= Self.strongKeysMax
+                {
+                    names.append(.init(table: context.table, key: unsafe Array(words[place])))
+                }
+            }
+        }
+        guard names.count <= Self.strongKeysMax else { return refuse(.tooLarge) }
+        let slots = names.map { name in
+            let offset = store.tables[name.table].slotOffset
+            return unsafe name.key.withUnsafeBytes { unsafe Slot.of($0, offset: offset) }
+        }
+        guard slots.allSatisfy({ $0 == slots[0] }) else {
+            return refuse("CROSSSLOT Keys in request don't hash to the same slot")
+        }
+        flushReplies(line)
+        guard line.state == .open else { return .isAnswered }
+        for entry in queue.entries { countCommand(entry.facts) }
+        let (ticket, asker) = (awaitAnswer(line, []), number)
+        if unsafe resp.pointee.mutes, let place = mail.pending.place(of: ticket) {
+            unsafe mail.pending.places[Int(place)].isMuted = true
+        }
+        let request = StrongRequest(
+            names, writes: queue.entries.contains { Self.writes($0.facts) },
+            growthBytes: queue.entries.contains { $0.facts.flags.contains(.denyoom) }
+                ? queue.bytes : 0,
+            run: { shard in
+                let reply = shard.draft(queue, watched, context)
+                return { $0.post(reply, to: asker, ticket: ticket) }
+            },
+            fail: { $0.post(LongText(Array(Self.reply(to: $1).utf8)), to: asker, ticket: ticket) })
+        let target = unsafe Slot.shard(
+            ofGroup: Slot.group(slots.first ?? 0), shards: state.pointee.shardCount)
+        propose(request, bytes: queue.bytes, on: target)
+        return .isAnswered
+    }
+
+    /// A request runs in one turn.
+    private static var strongKeysMax: Int { 4096 }
+
+    private mutating func draft(
+        _ queue: CommandQueue, _ watched: [WatchedKey]?, _ context: RESPContext
+    ) -> LongText {
+        var out = RESPWriter(capacity: 256)
+        out.version = context.version
+        for one in watched ?? [] {
+            let stamp = unsafe one.key.withUnsafeBytes {
+                unsafe self.stamp($0, one.table, for: context.asker)
+            }
+            if stamp == one.stamp { continue }
+            out.nullArray()
+            return LongText(unsafe Array(out.written))
+        }
+        if watched != nil { out.array(queue.entries.count) }
+        // The reply waits for the engine's disks, and not for this shard's log.
+        let resp = unsafe resp
+        let revealed = unsafe resp.pointee.revealedWrite
+        for (number, entry) in queue.entries.enumerated() {
+            let start = out.count
+            queue.withWords(number) { executeWhole(entry.facts, $0, context, into: &out) }
+            if out.count - start > Message.inlineBytesMax {
+                settleReply(entry.facts, from: start, &out)
+            }
+        }
+        unsafe resp.pointee.revealedWrite = revealed
+        return LongText(unsafe Array(out.written), Self.parts(out))
+    }
+
+    private mutating func post(_ reply: LongText, to asker: Int, ticket: UInt64) {
+        unsafe reply.text.withUnsafeBytes {
+            unsafe postReply($0, reply.parts, telling: 0, to: asker, ticket: ticket)
+        }
+    }
+
+    // MARK: Errors
+
+    private static func reply(to failure: StrongRequest.Failure) -> String {
+        switch failure {
+        case .noMajority: "-CLUSTERDOWN \(noMajority)\r\n"
+        // Client libraries repeat a command after CLUSTERDOWN, which could apply this one twice.
+        case .unconfirmed: "-UNCONFIRMED \(unconfirmed)\r\n"
+        case .outOfMemory: "-OOM command not allowed when used memory > 'maxmemory'.\r\n"
+        case .tooLarge:
+            "-ERR a request on a strong table names at most 4096 keys and writes at most 14 MiB\r\n"
+        }
+    }
+
+    private mutating func refuse(_ failure: StrongRequest.Failure) -> Care {
+        unsafe resp.pointee.out.add(Self.reply(to: failure))
+        return .isAnswered
+    }
+
+    private mutating func refuse(_ error: StaticString) -> Care {
+        unsafe resp.pointee.out.error(error)
+        return .isAnswered
+    }
+
+    /// A command that was copied from the input cannot be tried again.
+    private mutating func waitForSlot() -> Care {
+        unsafe resp.pointee.mustSend ? refuse(Self.busy) : .waits
+    }
+}
