@@ -10,7 +10,8 @@ import Testing
 
     private func put(_ key: Key, bytes: Int, into keyspace: inout Keyspace) -> Reply.Status {
         unsafe [UInt8](repeating: 7, count: bytes).withUnsafeBytes {
-            let command = unsafe Command(.put, key, by: owner, reach: .all, value: Value(.bytes, $0))
+            let command = unsafe Command(
+                .put, key, by: owner, reach: .all, value: Value(.bytes, $0))
             return keyspace.run(command, at: 1).status
         }
     }
