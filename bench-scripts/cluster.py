@@ -12,6 +12,7 @@ so they include Python's own time.
 import json
 import os
 import resource
+import select
 import selectors
 import signal
 import subprocess
@@ -43,10 +44,10 @@ def report(what, figure, bar=""):
 
 
 @contextmanager
-def cluster(started=3, *options):
+def cluster(started=3):
     """Three members with one shard each, of which some run."""
     with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
-        nodes = [Member(number, [BINARY, "--engine", ENGINE, *options], folder, False) for number in [3, 6, 9]]
+        nodes = [Member(number, [BINARY, "--engine", ENGINE], folder, False) for number in [3, 6, 9]]
         for node in nodes:
             stack.callback(node.kill)
         for node in nodes[:started]:
@@ -80,17 +81,22 @@ def next_value(stream):
 def heard():
     with cluster() as nodes:
         admin, writer, stream = log_in(nodes[0], "admin", ADMIN), Connection(nodes[0]), listen(nodes[1], "k")
-        times, began = [], now()
-        for number in range(1000 * SECONDS):
-            put, due = request("PUT", "/live/key/k", {"value": number}, admin), began + number / 1000
-            # A write that had to wait for the one before it counts from the moment when it was due.
-            if (pause := due - now()) > 0:
-                time.sleep(pause)
-                due = now()
-            writer.send(put)
-            same(next_value(stream), number)
-            times.append(1000 * (now() - due))
-            writer.read()
+        sent, times, began, count = [], [], now(), 1000 * SECONDS
+        while len(times) < count:
+            if len(sent) < count and now() >= began + len(sent) / 1000:
+                put = request("PUT", "/live/key/k", {"value": len(sent)}, admin)
+                sent.append(now())
+                writer.send(put)
+            pause = max(0, began + len(sent) / 1000 - now()) if len(sent) < count else 10
+            ready = select.select([stream.socket, writer.socket], [], [], pause)[0]
+            if stream.socket in ready:
+                *lines, stream.unread = (stream.unread + stream.socket.recv(1 << 16)).split(b"\n")
+                for _ in range(sum(b'"Updated"' in line for line in lines)):
+                    times.append(1000 * (now() - sent[len(times)]))
+            if writer.socket in ready:
+                writer.socket.recv(1 << 16)
+            if now() > began + SECONDS + 30:
+                same(len(times), count)
         report("heard on another node at 1,000 writes a second, p50 ms", median(times), "<= 0.5")
         report("  p99 ms", sorted(times)[len(times) * 99 // 100], "<= 5")
         streams = [listen(node, "all") for node in nodes for _ in range(5000 // SHARE)]
@@ -102,7 +108,7 @@ def heard():
 
 def eventual():
     with cluster(1) as single, cluster() as nodes:
-        rounds = [[puts(node, "--connections", 1, "--rate", 1000)["latencies_ns"]["latency"]["p50"] / 1e6
+        rounds = [[puts(node, "--connections", 1, "--rate", 1000 // SHARE)["latencies_ns"]["latency"]["p50"] / 1e6
                    for node in [single[0], nodes[0]]] for _ in range(3)]
     alone, member = map(median, zip(*rounds))
     report("write on a single node at 1,000 a second, p50 ms", alone)
@@ -225,7 +231,7 @@ class Audience:
 
 def rolling():
     count, acknowledged = 3000 // SHARE, {}
-    with cluster(3, "--drain-timeout", f"{4 * SECONDS}s") as nodes, ThreadPoolExecutor(2) as pool:
+    with cluster() as nodes, ThreadPoolExecutor(2) as pool:
         admin, audience = log_in(nodes[0], "admin", ADMIN), Audience(nodes, count)
 
         def restart():

@@ -153,7 +153,8 @@ import Wire
             .flushall, .move, .pfadd, .pfcount, .pfmerge, .pfdebug:
             .writes
         case .wait, .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .publish, .pubsub, .multi,
-            .exec, .discard, .unwatch, .ping, .echo, .hello, .auth, .select, .quit, .reset, .client,
+            .exec, .discard, .unwatch, .ping, .echo, .hello, .auth, .select, .quit, .reset,
+            .readonly, .readwrite, .client,
             .command, .info, .config, .time, .save, .bgsave, .lastsave, .bgrewriteaof, .role,
             .replicaof, .slaveof, .cluster, .pfselftest, .ssubscribe, .sunsubscribe, .spublish,
             .slowlog, .latency, .monitor, .acl, .debug, .script, .function:
