@@ -63,8 +63,10 @@ def puts(node, *options):
     command = [BINARY + "-bench", "put", f"{node.host}:{node.port}", "--user", "admin", "--quiet", "--json"]
     if "--requests" not in options:
         command += ["--duration", f"{SECONDS}s", "--warmup", "500ms", "--size", len(VALUE)]
-    return json.loads(subprocess.check_output(
+    found = json.loads(subprocess.check_output(
         [str(word) for word in [*command, *options]], env={"NEEDLETAIL_BENCH_SECRET": ADMIN}))
+    same(found["figures"].keys() & {"replies_4xx", "replies_5xx"}, set())
+    return found
 
 
 def listen(node, key, last_id=None):
