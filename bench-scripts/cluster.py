@@ -47,7 +47,8 @@ def report(what, figure, bar=""):
 def cluster(started=3):
     """Three members with one shard each, of which some run."""
     with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
-        nodes = [Member(number, [BINARY, "--engine", ENGINE], folder, False) for number in [3, 6, 9]]
+        nodes = [Member(number, [BINARY, "--engine", ENGINE, "--drain-timeout", "25"], folder, False)
+                 for number in [3, 6, 9]]
         for node in nodes:
             stack.callback(node.kill)
         for node in nodes[:started]:

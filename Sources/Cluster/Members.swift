@@ -1,8 +1,7 @@
 /// Tracks the cluster's members, which of them are alive, and each group's home node.
 ///
-/// The home node of a group decides for its strong tables, so that nobody refuses their appends. Eventual
-/// tables have `Home` instead. Nodes may differ for a moment about who is alive, and
-/// then about a home too: that costs refusals in a strong table, never a write.
+/// Nodes may disagree for a moment about who is alive, and then about a home too. No promise depends
+/// on it: eventual tables use `Home`, and strong tables use conditional appends.
 public struct Members: Sendable {
     public let me: Origin
     /// A member is taken for dead after this time without a message.
@@ -21,7 +20,7 @@ public struct Members: Sendable {
     public mutating func remove(_ origin: Origin) { lastReceivedMs[origin] = nil }
 
     /// Records a message from a member. A removed member stays removed.
-    public mutating func heard(_ origin: Origin, at now: Int64) {
+    public mutating func noteAlive(_ origin: Origin, at now: Int64) {
         if let last = lastReceivedMs[origin] { lastReceivedMs[origin] = max(last, now) }
     }
 

@@ -134,14 +134,14 @@ public struct Replica: Sendable {
     /// Records that others may lack go into this node's chain again, as the host reads them.
     private enum Relay: Equatable {
         case none, wanted, running
-        /// Running, and wanted once more after it.
+        /// A relay is running, and another must follow it.
         case again
         /// The last relayed record has this position, and `E` does not have it yet.
         case sent(UInt64)
     }
     private var relay = Relay.none
-    /// The epochs of the others that this node says it follows, from position `followingAt` on. While a
-    /// relay runs they stay as they were.
+    /// The members' epochs that this node reports following, from position `followingAt` on. They
+    /// do not change during a relay.
     private var following: [Origin: UInt32] = [:]
     private var followingAt: UInt64 = 0
     /// Own changes from before this start are still being read from the disk.
@@ -512,8 +512,9 @@ public struct Replica: Sendable {
                 wasStored(batch, sequence, &records)
                 continue
             }
-            // Written before a crash that took it from our disk. The batch in flight expects
-            // another sequence and can no longer be stored; while it could, it must not change.
+            // This node wrote the batch, then lost it in a crash. The batch in flight expects
+            // another sequence and can no longer be stored. Only now is it safe to change that
+            // batch.
             lastSequence = sequence
             inFlight = nil
             // Skip entries up to the horizon: they may have been deleted since, and their
@@ -528,7 +529,7 @@ public struct Replica: Sendable {
     // MARK: Changes of others
 
     /// Handles a live message.
-    public mutating func hear(_ batch: Batch, _ records: inout some Records) {
+    public mutating func receiveLive(_ batch: Batch, _ records: inout some Records) {
         guard !isNew, let member = members[batch.origin], !member.isLeaving else { return }
         if take(batch, &records) {
             records.keep(members[batch.origin]!.cursor, of: batch.origin)
@@ -549,8 +550,8 @@ public struct Replica: Sendable {
         }
         let position = member.cursor.mark.position
         guard batch.previous <= position || flaw == .gapIgnored else { return false }
-        // The member lost something that this node has, and perhaps nobody else. It goes into our
-        // own chain before anyone reads there that we follow the new epoch.
+        // The member lost changes that perhaps only this node has. Relay them in our chain before
+        // announcing there that we follow the new epoch.
         if batch.epoch > reached.epoch, reached.epoch > 0, flaw != .lostTailIgnored {
             // We cannot know what the member recovered in an epoch that we never saw.
             let isSure = batch.epoch == reached.epoch + 1

@@ -23,7 +23,7 @@ public struct GroupCopy: Sendable {
     }
 }
 
-/// The records of a group and how far they follow its subject.
+/// A group's records and the last sequence applied from its subject.
 public protocol GroupRecords {
     /// The sequence number of the last applied message.
     var sequence: UInt64 { get }
@@ -234,7 +234,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     }
 }
 
-/// How far a group's subject may be cut off at its front.
+/// Computes which old messages of a group's subject may be trimmed.
 public enum Trim {
     /// The last message that may be trimmed: every member has synced it, and one later message
     /// stays to hold the sequence. Applied but unsynced messages must stay: a power cut can take

@@ -1,8 +1,8 @@
 /// Lets nodes take turns at appending to one subject.
 ///
-/// The node that appended last learns of that first, so under load it would win every race. A node that
-/// has lost one tells the others since which sequence it waits, and the longest wait goes first. Safety
-/// does not depend on this.
+/// The last node to append learns the new sequence first, so under load it would win every race. A
+/// losing node announces the sequence at which it began to wait, and the node that has waited
+/// longest goes first. Safety does not depend on this.
 public struct Turns: Sendable {
     /// How long a node can hold up the others, for example because it has died.
     public static let claimMs: Int64 = 100

@@ -131,10 +131,10 @@ extension Option {
             doc: "The most bytes buffered for a slow subscriber, or one event if that is longer. "
                 + "Past it the subscriber gets only the latest state of each key."),
         Option(
-            "drain-timeout", .node, .duration(0...10_000) { $0.drainTimeoutMs = $1 },
+            "drain-timeout", .node, .duration(0...3_600_000) { $0.drainTimeoutMs = $1 },
             default: .value("10s"),
             doc: "After SIGTERM or SIGINT, the time to finish requests before connections are "
-                + "closed."),
+                + "closed. Time beyond 10s comes first: in it, streams end one after another."),
     ]
 
     private static let cluster: [Option] = [

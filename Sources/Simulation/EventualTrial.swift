@@ -354,7 +354,7 @@ public struct EventualTrial {
         switch flight {
         case .live(let index, let batch):
             guard nodes[index].isUp, !nodes[index].isCut else { return }
-            nodes[index].run { $0.hear(batch, &$1) }
+            nodes[index].run { $0.receiveLive(batch, &$1) }
         case .append(let index, let run, let batch, let expected):
             append(index, run, batch, expected)
         case .appended(let index, let run, let result):

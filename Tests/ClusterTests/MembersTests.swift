@@ -23,18 +23,18 @@ import Testing
     @Test func `only the groups of a silent node move, and they come back with it`() {
         var members = Self.members(1, of: 1...4)
         let before = (UInt8(0)..<128).map { members.home(ofGroup: $0, at: 1000) }
-        for origin in [Origin(2), 4] { members.heard(origin, at: 6000) }
+        for origin in [Origin(2), 4] { members.noteAlive(origin, at: 6000) }
         #expect(!members.isAlive(3, at: 6000) && members.isAlive(1, at: 6000))
         let without = (UInt8(0)..<128).map { members.home(ofGroup: $0, at: 6000) }
         #expect(zip(before, without).allSatisfy { $0 == $1 || $0 == 3 && $1 != 3 })
-        members.heard(3, at: 6500)
+        members.noteAlive(3, at: 6500)
         #expect((UInt8(0)..<128).map { members.home(ofGroup: $0, at: 6500) } == before)
     }
 
     @Test func `a member that was removed does not return by a late message`() {
         var members = Self.members(1, of: 1...2)
         members.remove(2)
-        members.heard(2, at: 10)
+        members.noteAlive(2, at: 10)
         #expect(!members.isAlive(2, at: 10))
     }
 }

@@ -194,7 +194,7 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         arguments: [
             ["--shards", "0"], ["--shards", "257"], ["--shards", "-1"], ["--shards", "1.5"],
             ["--shards", ""], ["--shards="], ["--shards", "99999999999999999999"],
-            ["--shards", "٣"], ["--io", "AUTO"], ["--drain-timeout", "11"],
+            ["--shards", "٣"], ["--io", "AUTO"], ["--drain-timeout", "61m"],
             ["--max-value", "0"], ["--max-value", "1TiB"], ["--dir", ""],
             ["--advertise", "a.example:0"], ["--node-id", "a b"], ["--node-id", ""],
             ["--cors-origin", "app.example"], ["--cors-origin", "https://a/"],

@@ -155,3 +155,16 @@ import Testing
         expect(200, try alice.get("/health"))
     }
 }
+
+@Test func `a long record is compressed each time, on whichever shard it is`() throws {
+    let server = try Server.start(["--shards", "2"])
+    let alice = Caller(try server.connect(), try server.token("alice", "a secret"))
+    for key in 0..<16 {
+        expect(201, try alice.put("/t/key/\(key)", "\"\(String(repeating: "x", count: 50_000))\""))
+    }
+    let browser = try server.connect()
+    for number in 0..<64 {
+        let reply = try browser.ask("GET", "/t/key/\(number % 16)", "Accept-Encoding: gzip\r\n")
+        #expect(reply.header("content-encoding") == "gzip")
+    }
+}

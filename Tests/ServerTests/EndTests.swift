@@ -137,3 +137,22 @@ import Testing
         #expect(log.lowercased().contains("build"), "\(log)")
     }
 }
+
+@Test func `a long drain ends streams one after another, and the others still get events`() throws {
+    let server = try Server.start(["--drain-timeout", "5m"])
+    let token = try server.token("alice", "a secret")
+    let feeds = try (0..<200).map { _ in try Feed(try server.connect(), "/t/subscribe/k") }
+    server.signal(SIGTERM)
+    #expect(try becomes { try server.ask("GET", "/ready").status == 503 })
+    #expect(
+        try becomes {
+            try server.ask("GET", "/stats").json?["active_sse_connections"]?.int ?? 200 < 200
+        })
+    expect(201, try Caller(try server.connect(), token).put("/t/key/k", "1"))
+    let firsts = try feeds.map { try $0.next() }
+    #expect(firsts.contains { $0?.name == "bye" })
+    #expect(firsts.count { $0?.value == "1" } > 150)
+    // With no stream left, the node does not wait for the rest of the time.
+    for feed in feeds { feed.close() }
+    #expect(server.waitForExit() == .code(0))
+}

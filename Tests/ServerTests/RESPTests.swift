@@ -468,15 +468,15 @@ import Wire
         }
         #expect(try redis.ask("SET", "a", "1") == "OK")
         for key in ["a", "b", "c", "a", "a"] { _ = try redis.ask("GET", key) }
-        #expect(try figure("keyspace_hits") == "3")
-        #expect(try figure("keyspace_misses") == "2")
+        #expect(try becomes { try figure("keyspace_hits") == "3" })
+        #expect(try becomes { try figure("keyspace_misses") == "2" })
         #expect(try figure("instantaneous_ops_per_sec").flatMap { Int($0) } != nil)
         #expect(try figure("cmdstat_get", "commandstats")?.hasPrefix("calls=5,usec=") == true)
         #expect(try redis.ask("CONFIG", "RESETSTAT") == "OK")
         #expect(try figure("keyspace_hits") == "0")
         #expect(try figure("cmdstat_get", "commandstats") == nil)
         #expect(try redis.ask("GET", "a") == "1")
-        #expect(try figure("keyspace_hits") == "1")
+        #expect(try becomes { try figure("keyspace_hits") == "1" })
         let client = try redis.ask("CLIENT", "INFO")
         #expect(client.contains(" qbuf=") && client.contains(" tot-mem="), "\(client)")
         let names = try redis.ask("COMMAND", "LIST", "FILTERBY", "PATTERN", "config*")

@@ -24,6 +24,12 @@ import Testing
             #expect(try becomes { try ada.program(node).get("k?local=1").text == "hers" })
             #expect(try becomes { try bob.program(node).get("k").status == 404 })
         }
+        #expect(
+            try becomes(withinMs: 60_000) {
+                let metrics = try nodes[2].ask("GET", "/metrics").json
+                return Double(metrics?["average_ack_time_ms"]?.text ?? "") ?? 0 > 0
+                    && metrics?["retries_in_progress"]?.int == 0
+            })
         nodes[2].signal(SIGKILL)
         #expect(nodes[2].waitForExit() == .signal(SIGKILL))
 

@@ -11,7 +11,10 @@ extension Client {
         http2 = link
         var fields = headers.split(separator: "\r\n").map { line in
             let name = line.prefix { $0 != ":" }
-            return (name.lowercased(), String(line.dropFirst(name.count + 1).drop { $0 == " " }))
+            // HTTP/2 allows no blanks around a value.
+            var value = line.dropFirst(name.count + 1).drop { $0 == " " }
+            while value.last == " " { value.removeLast() }
+            return (name.lowercased(), String(value))
         }
         if let body { fields.append(("content-length", "\(body.count)")) }
         let id = link.http.ask(method, target, fields, body: body)

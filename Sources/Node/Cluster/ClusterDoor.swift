@@ -6,10 +6,10 @@ import Journal
 import Machine
 import Options
 
-/// A node's way into a cluster, at its start: back to the members that it knows, to one that it is told to join, or
-/// alone until somebody joins it.
+/// Enters a cluster at startup. The node rejoins its known members, joins the configured member, or
+/// runs alone until another node joins it.
 struct ClusterDoor {
-    /// How long the last changes may take to leave, and the engine to end.
+    /// The time limit for sending the last changes and stopping the engine.
     static let stopMs: UInt64 = 7000
 
     private let configuration: Configuration
@@ -29,7 +29,7 @@ struct ClusterDoor {
         self.log = log
     }
 
-    /// The cluster that the node belongs to. It joins one if it is told to and belongs to none.
+    /// Returns the node's cluster. A node without one first joins the configured cluster, if any.
     func enter() throws(SystemError) -> ClusterFile? {
         let known = try ClusterFile.read(directory)
         guard let secret = configuration.clusterSecret else {
@@ -92,14 +92,14 @@ struct ClusterDoor {
         let log = log
         exchange.allow { ClusterThread(settings, exchange, cluster, log).run() }
         guard cluster != nil else { return }
-        // `/ready` says that something is missing until the thread knows better.
+        // `/ready` reports not ready until the cluster thread updates the view.
         exchange.view.withLock {
             $0 = ClusterView(waitsFor: "it has not heard of the other members yet")
         }
         _ = exchange.start()
     }
 
-    /// The options that decide who may do what. A member with milder ones would be a way around them.
+    /// The access control options. A member with weaker options would let clients bypass them.
     private var rules: [String] {
         let options: [(name: String, value: String?)] = [
             ("table-read", configuration.tableRead.rawValue),
@@ -122,7 +122,7 @@ struct ClusterDoor {
         return address
     }
 
-    /// The engine's port is the node's and 10,000, or less where that is none.
+    /// The node's port plus 10,000, or a lower port if that sum is out of range.
     private var enginePort: Int {
         let port = Int(bound.port)
         return configuration.enginePort ?? (port + 10_000 <= 65_535 ? port + 10_000 : port - 10_000)
@@ -132,7 +132,7 @@ struct ClusterDoor {
         configuration.advertise.map { "\($0)" } ?? Self.text(host, Int(bound.port))
     }
 
-    /// Behind 0.0.0.0 it is the address of the connection to the other node.
+    /// A node bound to 0.0.0.0 advertises the local address of its connection to the other node.
     private func advertisedHost(_ local: SocketAddress?) -> String {
         if let advertise = configuration.advertise { return advertise.host }
         if configuration.listen.isUnspecified, let local { return Self.host(of: local) }

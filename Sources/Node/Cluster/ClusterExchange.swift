@@ -4,9 +4,9 @@ import Keyspace
 import Machine
 import Synchronization
 
-/// What the shards and the cluster's thread hand each other. Each way keeps its order, and nothing waits.
+/// Ordered, non-blocking queues between the shards and the cluster thread.
 ///
-/// A node that is alone has one too, with nothing in it: a shard looks at one flag a turn.
+/// A standalone node has an empty exchange: each shard checks only one flag per turn.
 @safe final class ClusterExchange: @unchecked Sendable {
     enum ForShard: Sendable {
         /// Share changes from now on, with stamps of this origin that come after all before. `isNew`: the
@@ -16,14 +16,15 @@ import Synchronization
         case open
         /// Records of other nodes.
         case merge([Entry])
-        /// Says `synced` once all before it is on the disk.
+        /// The shard replies `synced` once all earlier changes are durable.
         case sync(number: UInt64)
-        /// Some records that a walk has not given yet. A walk begins with the first call.
+        /// Requests the next slice of a walk. The first request starts the walk.
         case walk(ClusterWalk)
         case endWalk(number: UInt64)
         /// Every node has these deletions.
         case dropTombstones(upTo: Stamp)
-        /// Accounts that another node has made or changed, as they lie in the store. For shard 0.
+        /// Accounts that another node created or changed, in their stored encoding. Sent to shard
+        /// 0.
         case adopt([[UInt8]])
         case answer(ticket: UInt64, status: UInt16, body: [UInt8])
         /// A message that was published on another node.
@@ -58,7 +59,7 @@ import Synchronization
         case wantHome(anew: Bool)
         case wantReceipts(ReceiptWait)
         case inquire(Inquiry)
-        case tell(Note, to: Origin)
+        case sendNote(Note, to: Origin)
         /// The member with this origin is gone for good.
         case forget(Origin)
         /// These members are gone for good, and the others are no majority.
@@ -83,14 +84,14 @@ import Synchronization
     let newestStamp = Atomic<UInt64>(0)
     /// The stamp of the strong log after this node's last proposal.
     let agreedStamp = Atomic<UInt64>(0)
-    /// What others are told of the cluster; nil: the node is alone.
+    /// The cluster state that this node reports; nil if the node is alone.
     let view = Guarded<ClusterView?>(nil)
 
     /// The node has joined a cluster and has nothing yet, so clients wait from the start on.
     let startsNew: Bool
     /// The node's origin, if it belongs to a cluster from its first request on; otherwise 0.
     let startsAs: Origin
-    /// How to start the thread; nil: there is no CLUSTER_SECRET, or it runs.
+    /// Starts the thread; nil if CLUSTER_SECRET is unset or the thread already runs.
     private let launch = Guarded<(@Sendable () -> Void)?>(nil)
     private let isRunning = Atomic(false)
 
@@ -110,7 +111,7 @@ import Synchronization
 
     // MARK: The thread's life
 
-    /// The thread can be started from now on. `body` is its whole life.
+    /// Allows the thread to start. `body` is its main function.
     func allow(_ body: @escaping @Sendable () -> Void) { launch.withLock { $0 = body } }
 
     /// Starts the thread unless it runs. False: this node takes no part in a cluster.
@@ -189,7 +190,7 @@ import Synchronization
     }
 }
 
-/// Records that are asked for a slice at a time: all that are newer than a stamp, perhaps of one origin.
+/// A scan, in slices, of all records newer than a stamp, optionally limited to one origin.
 struct ClusterWalk: Sendable {
     var number: UInt64
     var after: Stamp
@@ -206,18 +207,19 @@ struct ClusterView: Sendable {
         var isAlive: Bool
         var lastHeardMs: Int64
         var isLeader: Bool
-        /// What it has not yet reported to have, in milliseconds.
+        /// The member's replication lag, in milliseconds.
         var lagMs: Int64
     }
 
     var nodes: [Node] = []
-    /// Everything that the others had is here.
+    /// This node has caught up with the other members.
     var isCaughtUp = false
-    /// What is missing until then.
+    /// The reason why the node has not caught up yet.
     var waitsFor: StaticString = ""
     var hasEngine = false
     /// Own changes that the engine has not stored yet.
     var unstored = 0
+    var appends = AppendFigures()
     var merged: UInt64 = 0
     var sent: UInt64 = 0
     /// How often the home has moved to this node.

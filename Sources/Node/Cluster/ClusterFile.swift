@@ -5,7 +5,7 @@ import Machine
 
 /// What a node remembers of its cluster between two runs: one small file in `--dir`, replaced as a whole.
 ///
-/// It speaks only of what the shards have on the disk. The records themselves lie in the shards' journals.
+/// The file describes only durable state. The records are in the shards' journals.
 struct ClusterFile: Equatable {
     static let name = "cluster"
     private static let signature = Array("NTLCLUS1".utf8)
@@ -15,7 +15,7 @@ struct ClusterFile: Equatable {
     /// Signs the tokens of all nodes.
     var signingKey: [UInt8] = []
     var membership = Membership()
-    /// Where the membership stands in the engine's stream.
+    /// The sequence of the membership document in the engine's stream.
     var membersSequence: UInt64 = 0
 
     /// The number of the last run that took part in the cluster.
@@ -25,7 +25,7 @@ struct ClusterFile: Equatable {
     var owesRelay = false
     /// The last own change that is on the disk.
     var last = Mark(0, 0)
-    /// What the engine has of the own changes, and the stamp up to which it has all of them.
+    /// The mark and the stamp up to which the engine has stored all local changes.
     var stored = Mark(0, 0)
     var storedSequence: UInt64 = 0
     var storedStamp = Stamp(rawValue: 0)
@@ -43,8 +43,8 @@ struct ClusterFile: Equatable {
 
     // MARK: Starting again
 
-    /// What a run begins with. The cursors were written down after what they speak of, so more may be here than they
-    /// say: up to the end of each epoch that was followed.
+    /// The state at startup. Cursors are saved after their records, so the disk may hold records
+    /// beyond a cursor, up to the end of each followed epoch.
     var recovered: Replica.Recovered {
         var found = Replica.Recovered()
         found.last = last

@@ -5,11 +5,11 @@ import Keyspace
 /// A walk through the records of all shards, a slice at a time.
 struct Walking {
     enum Purpose {
-        /// All that others may lack goes into this node's chain.
+        /// Writes all records that other members may lack into this node's chain.
         case relay
-        /// Own changes from before this start go into it again.
+        /// Writes local changes from earlier runs into the chain again.
         case repeating
-        /// For a member: the piece that was sent last is kept, in case it gets lost.
+        /// Sends a copy to a member. The last piece is kept for retransmission.
         case copy(inbox: String, next: UInt32, last: [UInt8])
     }
 
@@ -40,7 +40,7 @@ struct Copying {
 /// A copy travels over the engine, in pieces. Each is asked for when the one before it was taken, so neither
 /// side holds more than one.
 extension ClusterThread {
-    /// Records of a walk wait while this node's chain has more that the engine does not.
+    /// A walk pauses while the outbox exceeds this size.
     private static let outboxBytesMax = 8 << 20
     private static let repeatMs: Int64 = 1000
     private static let silenceMs: Int64 = 5000
@@ -116,7 +116,7 @@ extension ClusterThread {
         let kind = from.take(UInt8.self)
         let number = from.take(UInt64.self)
         if kind == Kind.begin {
-            // The shards get everything that the head speaks of before they are asked for a record.
+            // Send the shards all records that the header covers before the walk reads any.
             flush()
             guard from.isWhole, let head = replica!.copyHead() else { return }
             let walk = walk(
@@ -178,7 +178,7 @@ extension ClusterThread {
             self.copying!.endMs = nowMs + Self.silenceMs
             if !isCrowded { askPiece() }
         } else if nowMs >= copying.endMs {
-            // It went silent; the replica asks another.
+            // The source member went silent. The replica will ask another member.
             self.copying = nil
         } else if nowMs >= copying.repeatMs {
             askPiece()
@@ -217,7 +217,7 @@ extension ClusterThread {
             self.copying = nil
             replica!.finishCopy(&ledger)
             carryOut(strong: strong.group.take(copying.agreed, &ledger))
-            // Clients wait for the sync that shows that all of it is here.
+            // Clients wait until a sync confirms that the whole copy is here.
             nextSyncMs = 0
             return
         }

@@ -1,8 +1,9 @@
 import Cluster
 import Engine
 import Keyspace
+import Machine
 
-/// What the engine tells the cluster's thread, and what the replica asks of it.
+/// Handles the engine's events and the replica's requests to the engine.
 extension ClusterThread {
     func take(_ event: EngineEvent) {
         guard replica != nil else { return }
@@ -17,7 +18,7 @@ extension ClusterThread {
             beginDoubt()
         case .message(let subject, let payload, let replyTo):
             if subject.hasPrefix("l.") {
-                hear(payload)
+                receiveLive(payload)
             } else if subject.hasPrefix("h.") {
                 receiveNote(payload)
             } else if subject.hasPrefix("c.") {
@@ -59,18 +60,24 @@ extension ClusterThread {
         }
     }
 
-    private func hear(_ payload: [UInt8]) {
+    private func receiveLive(_ payload: [UInt8]) {
         guard replica != nil, let batch = Batch(packed: payload),
             batch.origin != ledger.next.origin
         else { return }
         noteAlive(batch.origin)
         heard[batch.origin] = (nowMs, batch.complete)
-        if !isCrowded { replica!.hear(batch, &ledger) }
+        if !isCrowded { replica!.receiveLive(batch, &ledger) }
     }
 
     private func appended(_ what: Asked?, _ result: Appended) {
         switch what {
-        case .batch: carryOut(replica!.appended(result, at: nowMs, &ledger))
+        case .batch:
+            if case .stored = result {
+                appends.acknowledged(atNs: Clock.monotonicNs())
+            } else {
+                appends.failed()
+            }
+            carryOut(replica!.appended(result, at: nowMs, &ledger))
         case .membership(let membership, let request): changed(membership, request, result)
         case .strong: carryOut(strong: strong.group.appended(result, &ledger))
         case nil, .end, .chain, .proposals, .members, .provision, .tidying: break
@@ -82,7 +89,7 @@ extension ClusterThread {
     ) {
         switch what {
         case .chain(let origin):
-            // They stay in the engine until the shards have room.
+            // The messages stay in the engine until the shards have room.
             if isCrowded { return }
             let batches = messages.compactMap { message in
                 Batch(packed: message.payload).map { (sequence: message.sequence, batch: $0) }
@@ -107,6 +114,7 @@ extension ClusterThread {
                 link?.append(
                     "e.\(batch.origin)", batch.packed, expecting: expected,
                     ticket: ticket(for: batch.isEnd ? .end : .batch))
+                if !batch.isEnd { appends.sent(atNs: Clock.monotonicNs()) }
             case .read(let origin, let sequence): readChain(of: origin, after: sequence)
             case .askCopy(let origin): askCopy(of: origin)
             case .relay(let stamp): walk(.relay, after: stamp, origin: nil)

@@ -14,13 +14,13 @@ struct ReceiptWait: Sendable {
 
 /// The thread's side of the home and of receipts: notes between members, and barriers for the shards.
 extension ClusterThread {
-    /// How long a node that has heard of nobody assumes that all members are alive.
+    /// How long a node that has received no messages assumes that all members are alive.
     private static let doubtMs: Int64 = 10_000
     private static let checkEveryMs: Int64 = 100
 
     // MARK: Who is alive
 
-    /// The node could not listen for a while, so the silence of the others means nothing.
+    /// Assumes for a while that silent members are alive, because this node could not receive.
     func beginDoubt() {
         doubtUntilMs = nowMs + Self.doubtMs
         exchange.homeUntilMs.store(0, ordering: .releasing)
@@ -28,7 +28,7 @@ extension ClusterThread {
     }
 
     func noteAlive(_ origin: Origin) {
-        members.heard(origin, at: nowMs)
+        members.noteAlive(origin, at: nowMs)
         doubtUntilMs = min(doubtUntilMs, nowMs + 2 * settings.silenceMaxMs)
     }
 
@@ -38,8 +38,8 @@ extension ClusterThread {
         Set(others.filter { nowMs < doubtUntilMs || members.isAlive($0, at: nowMs) })
     }
 
-    /// The shards decide for this long after the thread's last turn. So a process that was frozen does
-    /// not go on as the home.
+    /// The shards may act as the home for this long after the thread's last turn. The lease stops a
+    /// process that was frozen from continuing as the home.
     private var leaseMs: UInt64 { UInt64(max(250, settings.silenceMaxMs / 2)) }
 
     /// Called at the beginning of a turn.
@@ -72,7 +72,7 @@ extension ClusterThread {
         case .claimTurn(let since): strong.turns.claimed(by: sender, since: since, at: nowMs)
         case .synced(let sequence): strong.synced[sender] = sequence
         case .regroup(let membership, let stamp): regroup(as: membership, after: stamp)
-        case .askEnd(let id): tellEnd(id, to: sender)
+        case .askEnd(let id): sendEnd(id, to: sender)
         case .end(let id, let mark): inquiries[id]?.mark = mark
         case .askSubscribers(let id, let table, let key):
             exchange.sendAll(.countSubscribers(table: table, key: key, id: id, asker: sender))
@@ -129,7 +129,7 @@ extension ClusterThread {
     func begin(_ wait: ReceiptWait) {
         let endMs = nowMs + wait.timeoutMs
         setBarrier(.sent) { thread in
-            // Changes that are held back stand in no chain, so no receipt can cover them.
+            // Held-back changes are not in the chain yet, so no receipt can cover them.
             let end = thread.isHoldingBack ? nil : thread.replica?.end
             thread.receiptWaits.append((wait, end ?? Mark(.max, .max), endMs))
             thread.checkDueMs = 0

@@ -63,9 +63,9 @@ extension ClusterThread {
         }
     }
 
-    func tellEnd(_ id: UInt64, to asker: Origin) {
+    func sendEnd(_ id: UInt64, to asker: Origin) {
         setBarrier(.sent) { thread in
-            // Until then the chain lacks writes from before this start.
+            // While the replica is repeating, the chain lacks writes from earlier runs.
             guard let replica = thread.replica, !replica.isRepeating else { return }
             thread.send(.end(id: id, replica.end), to: asker)
         }

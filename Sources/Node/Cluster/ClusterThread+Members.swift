@@ -210,7 +210,7 @@ extension ClusterThread {
         }
     }
 
-    /// The others have removed this node. What it has stays readable, and nobody takes its changes.
+    /// Handles this node's removal. Its data stays readable, but no member accepts its changes.
     private func leave() {
         log.error(
             "removed from the cluster",
@@ -262,7 +262,7 @@ extension ClusterThread {
                             $0.complete.rawValue == 0 ? 0 : max(0, nowMs - $0.complete.milliseconds)
                         } ?? 0))
         }
-        // What a member has to say is known once it was heard. After a while the silent ones are dead.
+        // Wait for a message from every member. After a timeout, silent members count as dead.
         let hasHeardAll =
             alive.count + 1 >= ledger.next.membership.members.count
             || nowMs >= doubtUntilMs
@@ -273,6 +273,7 @@ extension ClusterThread {
         view.hasEngine = isConnected
         view.unstored = replica.outbox.count
         view.merged = ledger.mergedCount
+        view.appends = appends
         view.sent = sentCount
         view.arrivals = arrivalCount
         let before = exchange.view.withLock { $0?.nodes ?? [] }

@@ -17,7 +17,7 @@ struct Regrouping {
 /// The survivors start empty engines under a new cluster id, which keeps the former members out. Each sends
 /// the others all records that they may lack. Strong writes go on once a node has those of all survivors.
 extension ClusterThread {
-    /// Time for every survivor to hear of it, to read the end of the old streams, and to sync that.
+    /// Time for every survivor to learn of the regrouping, finish reading the old streams and sync.
     private static let regroupMs: Int64 = 4000
     private static let announceEveryMs: Int64 = 200
 
@@ -76,7 +76,7 @@ extension ClusterThread {
 }
 
 extension ClusterFile {
-    /// The file without any place in the old streams.
+    /// Returns the cluster file with its positions in the old streams reset.
     fileprivate func regrouped(as membership: Membership, after stamp: Stamp) -> ClusterFile {
         var file = self
         // Every survivor computes the same id.

@@ -17,7 +17,7 @@ struct StrongLog {
     }
 
     static let subject = "s.strong"
-    /// The longest value and the small ones beside it. It fits a message of the engine.
+    /// Room for the largest value plus some small ones. This size fits in one engine message.
     static let proposalBytesMax = Keyspace.sharedValueBytesMax + (1 << 20)
 
     var group = Group(0, epoch: 0)
@@ -42,7 +42,7 @@ extension ClusterThread {
     /// it has missed the last message.
     private static let idleMs: Int64 = 1000
     fileprivate static let trimEveryBytes = 32 << 20
-    /// From here on a living member that does not keep up no longer holds the log.
+    /// Above this size, a live but lagging member no longer prevents trimming the log.
     private static let untrimmedBytesMax = 1 << 30
 
     func beginStrong() {
@@ -88,7 +88,7 @@ extension ClusterThread {
             entries += draft
             shards.append(shard)
         }
-        // The last entry is no record. It has the stamp after which all later strong writes come.
+        // The last entry carries only a stamp. All later strong writes have greater stamps.
         var clock = HybridClock(
             origin: ledger.next.origin,
             last: entries.reduce(ledger.next.agreedStamp) { max($0, $1.stamp) })

@@ -10,9 +10,9 @@ struct ClusterSettings: Sendable {
     var secret: String
     var directory: String
     var nodeID: String
-    /// What others are told, `host:port`.
+    /// The advertised address, `host:port`.
     var address: String
-    /// Where the engine listens for other engines, and what they are told.
+    /// The engine's listen address and its advertised address.
     var engineListen: String
     var engineAddress: String
     /// `--engine`.
@@ -20,14 +20,14 @@ struct ClusterSettings: Sendable {
     var signingKey: [UInt8]
     /// The options that a joining node must have, too.
     var rules: [String]
-    /// A member without a message for so long is taken for dead.
+    /// A member that is silent for this long is considered dead.
     var silenceMaxMs: Int64 = 1500
 }
 
-/// The one thread that a node has more in a cluster: it owns the replica, the engine and the way to it.
+/// The extra thread of a cluster node. It owns the replica, the engine and the engine link.
 ///
-/// It hears of changes from the shards, tells the other nodes, and hands theirs to the shards. Nothing of a
-/// client's request passes through it.
+/// It sends the shards' changes to other nodes and passes remote changes to the shards. Client
+/// requests do not pass through it.
 final class ClusterThread {
     var settings: ClusterSettings
     let exchange: ClusterExchange
@@ -42,7 +42,7 @@ final class ClusterThread {
     var link: EngineLink?
     var isConnected = false
 
-    /// What is waited for, by the ticket that the answer will have.
+    /// A pending request to the engine, keyed by the ticket of its reply.
     enum Asked {
         case batch
         case end
@@ -65,24 +65,24 @@ final class ClusterThread {
         var file: ClusterFile
         var left: Int
         var clock = Stamp(rawValue: .max)
-        /// The first copy was whole when it began.
+        /// The first copy was complete when this sync began.
         var opens: Bool
     }
     var syncing: Syncing?
     var lastSync: UInt64 = 0
     var nextSyncMs: Int64 = 0
-    /// Own changes up to this stamp stand in the chain up to this position.
+    /// All local changes up to `stamp` are in the chain at or before `position`.
     var covered: (position: UInt64, stamp: Stamp)?
     /// Clients of this node wait for the first copy.
     var isClosed = false
-    /// This run has had everything that the others had when it began.
+    /// This node has received all changes that the other members had when this run began.
     var isCaughtUp = false
 
     /// Own changes from before this epoch are to be read from the shards.
     private var isRepeatDue = false
-    /// New ones, too.
+    /// New changes are also held back, to be read from the shards later.
     private(set) var isHoldingBack = false
-    /// What may wait for the engine here.
+    /// The size limit for changes that wait for the engine.
     private static let outboxBytesMax = 64 << 20
 
     // Walks and copies.
@@ -108,7 +108,7 @@ final class ClusterThread {
 
     // Members.
     var regrouping: Regrouping?
-    /// `CLUSTER FORGET` has named them, and the document still has them.
+    /// Members named by `CLUSTER FORGET` that are still in the membership document.
     var forgotten: [Origin] = []
     /// Names of engines that are to be removed.
     var removals: [String] = []
@@ -124,14 +124,15 @@ final class ClusterThread {
     var heard: [Origin: (atMs: Int64, complete: Stamp)] = [:]
     var startedMs: Int64 = 0
     var sentCount: UInt64 = 0
-    /// The node shuts down: until then its last changes may take to reach the engine.
+    var appends = AppendFigures()
+    /// During shutdown, the deadline for the last changes to reach the engine.
     private var endMs: Int64?
 
     static let syncEveryMs: Int64 = 1000
     private static let lingerMs: Int64 = 2000
     private static let tidyEveryMs: Int64 = 60_000
-    /// With more than this on their way to the shards, messages of others are left where they are: a gap shows, and
-    /// the engine has them.
+    /// Remote messages are skipped while more bytes than this wait to be merged. The node later
+    /// detects the gap and reads them from the engine.
     static let mergingBytesMax = 64 << 20
 
     init(_ settings: ClusterSettings, _ exchange: ClusterExchange, _ file: ClusterFile?, _ log: Log)
@@ -186,7 +187,7 @@ final class ClusterThread {
 
     // MARK: Beginning and ending
 
-    /// Takes part in the cluster that the ledger speaks of.
+    /// Starts taking part in the cluster recorded in the ledger.
     func begin() {
         let file = ledger.next
         home = Home(file.origin)
@@ -225,8 +226,8 @@ final class ClusterThread {
         isRepeatDue = found.repeats
     }
 
-    /// The engine takes nothing, as without a majority, and changes pile up. All of them are on the shards' disks,
-    /// so a new epoch reads them from there once the engine is back.
+    /// Drops the outbox when the engine accepts no appends, for example without a majority. The
+    /// changes are on the shards' disks, and a new epoch rereads them once the engine is back.
     private func letGoOfOutbox() {
         for (number, walk) in walks {
             if case .copy = walk.purpose { continue }
@@ -281,7 +282,8 @@ final class ClusterThread {
             // The engine passes the notes on before it is stopped.
             _ = link?.wait(timeoutMs: 0, alsoReadable: -1)
             usleep(50_000)
-            // What came from others since the last sync is not merged any more: the engine has it.
+            // Remote changes since the last sync are no longer merged. The engine still stores
+            // them.
             do throws(SystemError) {
                 try ledger.writeEnd(replica!.end, settings.directory)
             } catch {
@@ -396,7 +398,7 @@ final class ClusterThread {
         case .wantHome(let anew): home.want(anew: anew, at: nowMs)
         case .wantReceipts(let wait): begin(wait)
         case .inquire(let inquiry): begin(inquiry)
-        case .tell(let note, let origin): send(note, to: origin)
+        case .sendNote(let note, let origin): send(note, to: origin)
         case .published(let channel, let message, let isSharded):
             var packer = Packer()
             packer.put(Batch.format)
@@ -430,7 +432,7 @@ final class ClusterThread {
 
     // MARK: Syncs
 
-    /// Asks the shards to make durable what they have, so that the file may speak of it.
+    /// Asks the shards to sync, so that the cluster file can record their progress.
     func beginSync() {
         guard var replica else { return }
         defer { self.replica = replica }

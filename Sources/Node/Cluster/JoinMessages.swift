@@ -3,8 +3,8 @@ import Engine
 
 /// The handshake of a join: two requests to a member's own port, with sealed bodies.
 ///
-/// Each side sends a random number that the other's next message is sealed for, so a message that somebody has
-/// recorded opens nowhere. Whoever has another CLUSTER_SECRET can neither read nor make one.
+/// Each side sends a nonce to which the peer's next message is bound, which prevents replay.
+/// Reading or creating a message requires the same CLUSTER_SECRET.
 enum JoinMessages {
     static let nonceBytes = 16
     /// Clocks that differ by more would order writes wrongly.
@@ -22,7 +22,7 @@ enum JoinMessages {
         Array("{\"sealed\":\"\(hex(sealed))\"}".utf8)
     }
 
-    /// The sealed bytes of a body; nil: it is none.
+    /// Extracts the sealed bytes; nil if the body is malformed.
     static func sealed(in body: [UInt8]) -> [UInt8]? {
         let start = Array("{\"sealed\":\"".utf8)
         let end = Array("\"}".utf8)
@@ -56,7 +56,7 @@ enum JoinMessages {
     }
 }
 
-/// What the shard knows that has received a request to join.
+/// The context of a join request, from the shard that received it.
 struct JoinCall: Equatable, Sendable {
     /// Where the answer goes.
     var shard = 0
@@ -65,7 +65,7 @@ struct JoinCall: Equatable, Sendable {
     var host = ""
 }
 
-/// What a node says of itself when it wants to join.
+/// A joining node's description of itself.
 struct JoinRequest: Equatable {
     /// The number that the member sent in its answer to the hello.
     var nonce: [UInt8] = []

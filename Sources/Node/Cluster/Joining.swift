@@ -4,7 +4,7 @@ import Glibc
 import Machine
 import Options
 
-/// What a node that is told to join a cluster does before it serves anybody.
+/// The joining node's side of the handshake, which runs before the node serves clients.
 struct Joining {
     let member: Address
     let rules: [String]
@@ -17,8 +17,8 @@ struct Joining {
     private static let pauseMs: useconds_t = 300_000
     private static let answerBytesMax = 1 << 20
 
-    /// Joins, and writes down with whom. `describe` tells what others should know of this node, whose own address
-    /// may be that of the connection to the member.
+    /// Joins the cluster and saves its details. `describe` returns this node's advertised details.
+    /// Its address may be the local address of the connection to the member.
     func join(
         _ describe: (SocketAddress?) -> Membership.Member
     ) throws(SystemError) -> ClusterFile {

@@ -6,7 +6,7 @@ import Machine
 /// The journal as `Replica` sees it. Records go to the shards, and everything else into the cluster's file at
 /// the next sync.
 struct Ledger: Records {
-    /// What the next sync will write down.
+    /// The state that the next sync will save.
     var next: ClusterFile
     /// What is in the file.
     private(set) var written: ClusterFile
@@ -19,7 +19,7 @@ struct Ledger: Records {
     var isOwn = false
     var mergedCount: UInt64 = 0
     var horizon: Stamp?
-    /// How much the strong log has grown since it was trimmed, and from where on the next trim pays.
+    /// The strong log's growth since the last trim, and the threshold for the next trim.
     var untrimmedBytes = 0
     var trimmableSequence: UInt64 = 0
 
@@ -68,7 +68,7 @@ struct Ledger: Records {
 
     // MARK: The file
 
-    /// Says in the file which epochs are followed, and nothing else that is new.
+    /// Saves the followed epochs to the file, without other pending changes.
     mutating func writeEpochs(_ directory: String) throws(SystemError) {
         var file = written
         for (origin, cursor) in next.cursors {
@@ -79,7 +79,7 @@ struct Ledger: Records {
         isEpochNew = false
     }
 
-    /// Begins an epoch in the file, and nothing else that is new.
+    /// Saves this node's new epoch to the file, without other pending changes.
     mutating func writeEpoch(_ directory: String) throws(SystemError) {
         var file = written
         file.epoch = next.epoch
@@ -87,7 +87,7 @@ struct Ledger: Records {
         try write(file, directory)
     }
 
-    /// All own changes are on the disk, so nobody has any that are not here.
+    /// Records a clean shutdown: all local changes are durable, so this node has lost none.
     mutating func writeEnd(_ last: Mark, _ directory: String) throws(SystemError) {
         var file = written
         file.last = last

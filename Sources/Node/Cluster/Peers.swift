@@ -10,7 +10,7 @@ import Keyspace
     static let lifeMsMin: Int64 = 5000
     /// How long a shard may merge in one turn.
     static let mergeNsMax: UInt64 = 500_000
-    /// A slice of a walk ends when it has so many bytes, or has taken so long.
+    /// The size and time limits for one slice of a walk.
     static let sliceBytes = 256 << 10
     static let sliceNsMax: UInt64 = 500_000
 
@@ -36,7 +36,7 @@ import Keyspace
     }
 
     let exchange: ClusterExchange
-    /// Other nodes have these records, too.
+    /// Whether this shard replicates its records to other nodes.
     var isSharing = false
     /// This node's number in stamps.
     var origin: Origin = 0
@@ -51,7 +51,7 @@ import Keyspace
     var unsafeChanges: [(position: CommitPosition, entries: [Entry])] = []
     var late: [UInt64: Late] = [:]
     var lateDueMs: UInt64 = 0
-    /// How many changes the thread has got, and how many it will have with those that wait here.
+    /// The number of changes sent to the cluster thread, and the total including pending changes.
     var sentCount: UInt64 = 0
     var notedCount: UInt64 {
         sentCount + UInt64(unsafeChanges.reduce(changes.count) { $0 + $1.entries.count })
@@ -67,7 +67,7 @@ import Keyspace
     /// How many other members have a strong write when it is answered, at least.
     var replicas = 0
 
-    /// What came from the cluster's thread and is not done yet, and how far the first parcel is merged.
+    /// Pending parcels from the cluster thread, and the merge progress of the first.
     var parcels: [ClusterExchange.ForShard] = []
     var merged = 0
     /// The lock that the next record to merge waits for, or holds.

@@ -6,21 +6,21 @@ import Machine
 import Synchronization
 import Wire
 
-/// A shard in a cluster: what it tells the others, and what it takes from them.
+/// Sends a shard's changes to other nodes and merges their changes.
 ///
 /// A change goes to the cluster's thread as a whole record, once it is safe here. A record of another node is
 /// merged by its stamp, then journaled and published like any other change.
 extension Shard {
     // MARK: Changes for other nodes
 
-    /// What was cleared here, and how often its users have asked this node, is nobody else's.
+    /// Table clears and users' request counts are local and are not replicated.
     private static func isForThisNode(_ table: TableNumber) -> Bool {
         table == ReservedTable.cleared || table == ReservedTable.usage
     }
 
-    /// Notes a change of this node's own for the others. An expiry is none: they see the end by themselves.
+    /// Queues a local change for replication. Expiries are skipped: each node detects them itself.
     mutating func share(_ change: Change) {
-        // What had to make room for a merged record was evicted by this node.
+        // An eviction that makes room for a merged record is a local change.
         if store.peers.isMerging, change.kind != .evicted { return }
         guard change.position > 0, change.kind != .expired, !Self.isForThisNode(change.table)
         else { return }
@@ -50,7 +50,7 @@ extension Shard {
                 isTombstone: change.kind != .updated))
     }
 
-    /// A record as it is now, as it travels.
+    /// Encodes a record's current state for replication.
     static func entry(
         of record: Record, _ tables: borrowing Tables, _ owners: OwnerNumbers, _ types: ContentTypes
     ) -> Entry {
@@ -77,7 +77,7 @@ extension Shard {
 
     mutating func noteLate() {
         for late in store.peers.late.values {
-            // What was deleted since was noted then.
+            // If the record was deleted meanwhile, its deletion is already queued.
             if let entry = entry(of: late) { store.peers.changes.append(entry) }
         }
         store.peers.late.removeAll(keepingCapacity: true)
@@ -110,7 +110,7 @@ extension Shard {
     // MARK: Syncs
 
     private mutating func beginSync(_ number: UInt64) {
-        // A long record that is not sent yet would be claimed without being there.
+        // Queue delayed long records first, or the sync would claim unsent writes.
         noteLate()
         let stamp = store.keyspace.step(at: turn.wallMs)
         let position = store.keyspace.position
@@ -210,7 +210,7 @@ extension Shard {
             findRecords(of: table, number: wait, for: asker)
         case .topology: publishTopology()
         case .countSubscribers(let table, let key, let id, let asker):
-            tellSubscribers(table, key, id: id, to: asker)
+            sendSubscriberCount(table, key, id: id, to: asker)
         case .published(let channel, let message, let isSharded):
             unsafe channel.withUnsafeBytes { channel in
                 unsafe message.withUnsafeBytes {
@@ -269,7 +269,7 @@ extension Shard {
         return false
     }
 
-    /// The way in for a change that was decided on another node.
+    /// Merges a change made on another node.
     private mutating func merge(_ record: borrowing LogRecord) {
         guard let table = unsafe self.table(record.space, record.table),
             let owner = unsafe store.owners.number(
@@ -295,7 +295,7 @@ extension Shard {
             store.peers.isMerging = false
             if store.keyspace.changeCount > 0 { recordChanges() }
             if record.stamp <= cleared {
-                // The table was cleared after this write, and the others have to hear of it.
+                // The table was cleared after this write, so the deletion must be replicated.
                 incoming.isTombstone = true
                 incoming.stamp = cleared
             } else {
@@ -317,7 +317,7 @@ extension Shard {
             of: name, in: space, adding: true, updating: &store.tables)
     }
 
-    /// A record of the node's own tables holds from the moment it is here.
+    /// Applies a record of an internal table as soon as it arrives.
     private mutating func takeEffect(_ record: borrowing LogRecord, in table: TableNumber) {
         if table == ReservedTable.apiKeys, let id = unsafe Identifier(record.key.bytes) {
             if record.kind == .updated {
@@ -396,7 +396,7 @@ extension Shard {
             var cursor = walk.cursor
             let owners = store.owners
             let types = store.contentTypes
-            // A record's table is known here: whoever made the record looked it up.
+            // The table is registered, because the record's writer looked it up.
             store.registry.update(&store.tables)
             let isMore = store.keyspace.walk(&cursor) { record in
                 guard record.stamp > request.after, !Self.isForThisNode(record.table),

@@ -5,10 +5,10 @@ import Machine
 /// A shard's strong requests. They run in a draft, so no reader, subscriber or journal sees a write before
 /// the cluster has agreed on it. The agreed records come back like those of another node.
 extension Shard {
-    /// A draft takes no further request once it has so many bytes, or has taken so long.
+    /// The size and time limits after which a draft accepts no more requests.
     private static var draftBytesMax: Int { 256 << 10 }
     private static var draftNsMax: UInt64 { 1_000_000 }
-    /// A wait for agreement outlives a client that leaves, so connections do not bound them.
+    /// Strong requests outlive disconnected clients, so the connection limit does not bound them.
     private static var strongRequestsMax: Int { 65_536 }
 
     /// `store.keyspace` is the draft at the moment.

@@ -146,7 +146,7 @@ extension Shard {
 
     // MARK: Barriers
 
-    /// False: not in this turn.
+    /// Returns false if the barrier must wait for a later turn.
     mutating func begin(_ barrier: Barrier, number: UInt64) -> Bool {
         let condition: HomeGate.Condition
         switch barrier {

@@ -4,10 +4,9 @@ import Machine
 import Synchronization
 import Wire
 
-/// Requests that need a word from other members: those with `X-Needletail-Token`, and counts of
-/// subscribers.
+/// Requests that query other members: those with `X-Needletail-Token`, and subscriber counts.
 extension Shard {
-    /// An inquiry outlives a client that leaves, so connections do not bound them.
+    /// Inquiries outlive disconnected clients, so the connection limit does not bound them.
     private static var inquiriesMax: Int { 4096 }
 
     /// Calls `step` with the result. nil: there was none in time, or too many clients wait.
@@ -70,7 +69,8 @@ extension Shard {
 
     /// Tells another member how many subscribers a key has here. Every shard is asked, and the key's
     /// shard answers.
-    mutating func tellSubscribers(_ name: [UInt8], _ key: [UInt8], id: UInt64, to asker: Origin) {
+    mutating func sendSubscriberCount(_ name: [UInt8], _ key: [UInt8], id: UInt64, to asker: Origin)
+    {
         let table = unsafe name.withUnsafeBytes {
             unsafe store.registry.number(listenedTo: $0, updating: &store.tables)
         }
@@ -81,6 +81,7 @@ extension Shard {
             return unsafe streams.publisher.interest.listeners(of: table, hash, key)
         }
         guard let count else { return }
-        store.peers.exchange.send(.tell(.subscribers(id: id, UInt32(clamping: count)), to: asker))
+        store.peers.exchange.send(
+            .sendNote(.subscribers(id: id, UInt32(clamping: count)), to: asker))
     }
 }

@@ -44,12 +44,12 @@ extension Shard {
     /// `CLUSTER FORGET`: a member is gone for good.
     mutating func forgetNode(_ origin: Origin) { store.peers.exchange.send(.forget(origin)) }
 
-    /// The same with FORCE, where the other members are no majority.
+    /// `CLUSTER FORGET` with FORCE, for when the remaining members are not a majority.
     mutating func regroup(without gone: [Origin]) {
         store.peers.exchange.send(.regroup(without: gone))
     }
 
-    /// What this node lacks of its cluster; nil: nothing.
+    /// Why this node has not caught up with its cluster; nil if it has.
     var missingOfCluster: StaticString? {
         mutating get {
             store.peers.exchange.view.withLock { view in

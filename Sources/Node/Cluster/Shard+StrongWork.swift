@@ -24,7 +24,7 @@ extension Shard {
         return false
     }
 
-    /// Work of a connection. The outcome comes to the ticket.
+    /// Proposes a connection's work. The outcome is delivered to the ticket.
     @inline(never)
     mutating func propose(_ work: TableWork, from line: Line, ticket: UInt64) {
         if let place = mail.pending.place(of: ticket), case .line = mail.pending.recipient(place) {

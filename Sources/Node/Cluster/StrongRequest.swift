@@ -29,7 +29,7 @@ final class StrongRequest {
     let writes: Bool
     /// About how much memory its records need.
     let growthBytes: Int
-    /// Carries it out on `store.keyspace`. Only the returned step may tell anybody of the result.
+    /// Runs the request on `store.keyspace`. Only the returned step may reveal the result.
     let run: (inout Shard) -> Reply
     let fail: (inout Shard, Failure) -> Void
     /// Counts the request in the memory for clients.

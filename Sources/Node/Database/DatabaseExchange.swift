@@ -80,7 +80,9 @@ final class DatabaseExchange: Sendable {
     }
 
     func takeAnswers(for shard: Int) -> [Answer] {
-        let taken = state.withLock { state in
+        let taken = state.withLock { state -> [Answer] in
+            // An empty result would share its buffer with the queue.
+            if state.answers[shard].isEmpty { return [] }
             let taken = Array(state.answers[shard].prefix(Self.answersPerTurn))
             state.answers[shard].removeFirst(taken.count)
             return taken

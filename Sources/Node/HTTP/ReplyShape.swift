@@ -23,3 +23,14 @@ struct ReplyShape: OptionSet {
         contains(.zstd) ? .zstd : contains(.gzip) ? .gzip : .identity
     }
 }
+
+extension ReplyShape {
+    /// The compression that an Accept-Encoding field prefers.
+    init(accepting field: UnsafeRawBufferPointer) {
+        switch unsafe ContentCoding.preferred(by: field) {
+        case .identity: self = []
+        case .gzip: self = .gzip
+        case .zstd: self = .zstd
+        }
+    }
+}

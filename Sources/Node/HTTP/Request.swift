@@ -38,11 +38,7 @@ import Wire
         guard method == .get || method == .head, !shape.contains(.version10),
             let field = unsafe field(.acceptEncoding)
         else { return shape }
-        return switch unsafe ContentCoding.preferred(by: field) {
-        case .identity: shape
-        case .gzip: shape.union(.gzip)
-        case .zstd: shape.union(.zstd)
-        }
+        return unsafe shape.union(ReplyShape(accepting: field))
     }
 
     /// Whether the request asks to switch to WebSocket.

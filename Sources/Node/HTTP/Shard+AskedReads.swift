@@ -30,14 +30,17 @@ extension Shard {
     /// Forwards a read to the key's shard. False: the request has to wait.
     mutating func askRead(
         _ line: Line, _ name: UnsafeRawBufferPointer, _ table: TableNumber, hash: UInt64,
-        of target: Int
+        of target: Int, _ section: HTTPHeadMemo.Section
     ) -> Bool {
         let headBytes = MemoryLayout<Message.Read>.size
         guard mail.pending.hasFreeForRequest,
             mayAwaitMore(line),
             let place = unsafe mailbox(to: target).reserve(headBytes &+ name.count)
         else { return false }
-        let ticket = awaitAnswer(line, [])
+        // The record may turn out to be long enough for compression.
+        let accepted = unsafe http.heads.field(.acceptEncoding, of: section)
+        let ticket = unsafe awaitAnswer(
+            line, accepted.map { unsafe ReplyShape(accepting: $0) } ?? [])
         unsafe place.storeBytes(
             of: Message.Read(table: table, hash: hash, ticket: ticket), as: Message.Read.self)
         unsafe (place + headBytes).copyMemory(

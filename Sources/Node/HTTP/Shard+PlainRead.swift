@@ -182,7 +182,8 @@ extension Shard {
                     }
                     guard
                         unsafe askRead(
-                            line, name, table, hash: read.pointee.hash, of: read.pointee.shard)
+                            line, name, table, hash: read.pointee.hash, of: read.pointee.shard,
+                            read.pointee.section)
                     else { break answering }
                     unsafe used = read.pointee.end
                     served &+= 1

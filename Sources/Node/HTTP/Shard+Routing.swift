@@ -114,7 +114,7 @@ extension Shard {
     }
 
     private mutating func replyReady(_ line: Line, _ shape: ReplyShape) {
-        if acceptsNoMoreRequests {
+        if takesNoStreams {
             return replyError(line, shape, .serviceUnavailable, "The node is shutting down")
         }
         if !store.durability.isReady {

@@ -52,6 +52,8 @@ struct OperationsJSON {
             text += ",\"queue_size\":\(cluster.unstored)"
             text += ",\"successful_replicas\":\(cluster.nodes.filter(\.isAlive).count - 1)"
             text += ",\"failed_replicas\":\(cluster.nodes.filter { !$0.isAlive }.count)"
+            text += ",\"average_ack_time_ms\":\(cluster.appends.averageMs)"
+            text += ",\"retries_in_progress\":\(cluster.appends.isRetrying ? 1 : 0)"
             let lag = cluster.nodes.map(\.lagMs).max() ?? 0
             text += ",\"max_replication_lag_ms\":\(lag)"
         }

@@ -7,11 +7,17 @@ import Synchronization
 @safe struct NodeState: ~Copyable {
     enum Stage: UInt8, AtomicRepresentable {
         case serving
+        /// The first part of a long drain: requests are served, and streams end one after another.
+        case shedding
         /// No new connections are accepted; requests in progress are finished.
         case draining
     }
 
     let stage = Atomic<Stage>(.serving)
+    /// When the last stream of a long drain ends.
+    let shedUntilMs = Atomic<UInt64>(0)
+    /// Shards that have no stream left in a long drain.
+    let shardsShed = Atomic<Int>(0)
     /// Whether a shard still accepts connections, which it may assign to the others.
     let listens = Atomic<Bool>(true)
     /// Connections within `--max-connections`. Refused ones are counted by their shards.

@@ -370,6 +370,9 @@ import Wire
     private mutating func hasEnded() -> Bool {
         switch unsafe state.pointee.stage.load(ordering: .relaxed) {
         case .serving: return false
+        case .shedding:
+            shedStreams()
+            return false
         case .draining:
             if !isDraining { beginDraining() }
             // Another shard may still assign a connection to this one, and its clients may need

@@ -233,8 +233,11 @@ public enum Node {
         _ state: UnsafeMutablePointer<NodeState>, _ report: ShardReport, _ signals: Signals,
         timeoutMs: UInt64, _ log: Log
     ) {
+        if timeoutMs > finishingMsMax {
+            unsafe shed(state, signals, forMs: timeoutMs - finishingMsMax)
+        }
         unsafe state.pointee.enter(.draining)
-        let end = Clock.monotonicMs() + timeoutMs
+        let end = Clock.monotonicMs() + min(timeoutMs, finishingMsMax)
         while !report.allEnded {
             let now = Clock.monotonicMs()
             let signal = signals.wait(timeoutMs: now < end ? min(end - now, pollMs) : 0)
@@ -242,6 +245,24 @@ public enum Node {
             let left = unsafe state.pointee.connections.load(ordering: .relaxed)
             log.warn("drain cut short", ("connections", left))
             break
+        }
+    }
+
+    /// The last part of a drain, in which requests are finished. Streams end in the time before it.
+    private static let finishingMsMax: UInt64 = 10_000
+
+    /// Waits while the shards end their streams. Another signal ends the wait.
+    private static func shed(
+        _ state: UnsafeMutablePointer<NodeState>, _ signals: Signals, forMs: UInt64
+    ) {
+        let end = Clock.monotonicMs() + forMs
+        unsafe state.pointee.shedUntilMs.store(end, ordering: .sequentiallyConsistent)
+        unsafe state.pointee.enter(.shedding)
+        while Clock.monotonicMs() < end,
+            unsafe state.pointee.shardsShed.load(ordering: .relaxed) < state.pointee.shardCount,
+            signals.wait(timeoutMs: Shedding.stepMs) == nil
+        {
+            unsafe state.pointee.wakeAll()
         }
     }
 

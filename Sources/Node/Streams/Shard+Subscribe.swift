@@ -46,7 +46,7 @@ extension Shard {
         case .open(let key):
             return openEvents(line, request, shape, key: key, wanted, listener)
         }
-        guard let wanted, !acceptsNoMoreRequests else { return replyFarewell(line, shape) }
+        guard let wanted, !takesNoStreams else { return replyFarewell(line, shape) }
         if shape.contains(.headOnly) { return writeStreamHead(line, shape) }
         let format: Stream.Format = shape.contains(.version10) ? .bare : .chunked
         guard openStream(line, format: format, wanted, listener) else {

@@ -4,6 +4,7 @@ import Keyspace
 struct Streams: ~Copyable {
     var publisher: Publisher
     var audience: Audience
+    var shedding: Shedding? = nil
 
     init(_ start: ShardStart) {
         let hashing = KeyHash(seed: start.keyspace.seed)

@@ -84,7 +84,7 @@ extension Shard {
         line.flags.remove(.closeAfterReply)
         figures.tally.webSocketsOpened &+= 1
         figures.tally.webSocketsOpen &+= 1
-        if acceptsNoMoreRequests { unsafe sendGoodbye(to: line, session) }
+        if takesNoStreams { unsafe sendGoodbye(to: line, session) }
         return true
     }
 

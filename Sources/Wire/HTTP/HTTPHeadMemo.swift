@@ -142,6 +142,17 @@ public struct HTTPHeadMemo: ~Copyable {
         }
     }
 
+    /// The value of a field in a section that was just recalled.
+    public mutating func field(_ field: HTTPKnownField, of recalled: Section)
+        -> UnsafeRawBufferPointer?
+    {
+        let head = unsafe head(recalled.entry)
+        guard let range = unsafe head.pointee.range(field) else { return nil }
+        let offset = unsafe Int(range.start &- head.pointee.fieldsBase)
+        return unsafe UnsafeRawBufferPointer(
+            start: section(recalled.entry) + offset, count: Int(range.count))
+    }
+
     /// The entry whose section matches the bytes at `place`.
     @inline(__always)
     private mutating func find(
