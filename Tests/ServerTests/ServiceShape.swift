@@ -81,7 +81,9 @@ struct ServiceShape: Hashable, Sendable, CustomTestStringConvertible {
             options + ["--engine", enginePath], directory: directory,
             environment: environment + ["CLUSTER_SECRET=a secret of the tests"],
             on: "127.0.0.1:\(port)")
-        try #require(becomes(withinMs: 60_000) { (try? node.ask("GET", "/ready"))?.status == 200 })
+        try #require(
+            becomes(withinMs: 60_000) { (try? node.ask("GET", "/ready"))?.status == 200 },
+            "\(node.log)")
         return node
     }
 }

@@ -99,7 +99,7 @@ class RedisPeer:
                 answer = yield from self.answer()
             except Closed as closed:
                 raise Failure(f"{closed}; no reply to: {shown(words)}") from None
-            if isinstance(answer, Error):
+            if isinstance(answer, Error) and not (queued is None and refuses_channel(name, answer)):
                 if answer.startswith(b"ERR Protocol error"):
                     return (yield from self.peer.end())
                 queued = None if name == b"exec" else queued
@@ -144,13 +144,19 @@ class RedisPeer:
         names = getattr(self, CONFIRMED[name])
         count = len(words) - 1 or max(1, len(names))
         while True:
-            if not isinstance(answer, list) or len(answer) != 3 or answer[0] != name:
+            if isinstance(answer, list) and len(answer) == 3 and answer[0] == name:
+                (names.discard if name.endswith(b"unsubscribe") else names.add)(answer[1])
+            elif not refuses_channel(name, answer):
                 raise Failure(f"{self.peer.name}: {shown(words)} was answered {str(answer)[:200]}")
-            (names.discard if name.endswith(b"unsubscribe") else names.add)(answer[1])
             count -= 1
             if count == 0:
                 return
             answer = yield from self.answer()
+
+
+def refuses_channel(name, answer):
+    """A channel that finds no memory gets an error in place of its confirmation."""
+    return name in CONFIRMED and isinstance(answer, Error) and answer.startswith(b"OOM") and b"arriving" not in answer
 
 
 class Commands:

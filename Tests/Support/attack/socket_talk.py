@@ -60,6 +60,9 @@ def operations(peer, random, tokens):
             opcode, payload = yield from message(peer)
         except Closed as closed:
             raise Failure(f"{closed}; no answer to: {str(open_ids)[:300]}") from None
+        # 1013, "try again later", is what 503 is to a request: the memory for long messages is used up.
+        if opcode == 8 and payload[:2] == (1013).to_bytes(2, "big"):
+            return peer.close()
         if opcode == 8:
             raise Failure(f"{peer.name}: closed with {payload!r}; no answer to {str(open_ids)[:300]}")
         if opcode != 1:
