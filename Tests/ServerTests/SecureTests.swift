@@ -36,6 +36,20 @@ import Testing
         }
     }
 
+    @Test func `a crowd that uploads right after its handshakes loses no connection`() throws {
+        let server = try Server.start(try TestCertificate.options())
+        let port = server.port
+        let command = RESPCaller.bytes([
+            Array("SET".utf8), [107], [UInt8](repeating: 120, count: 400_000),
+        ])
+        let replies = try atOnce(32) { _ in
+            let client = try Client(port: port, tls: Client.TLSWish())
+            try client.send(command)
+            return try client.take(5)
+        }
+        #expect(replies.allSatisfy { $0 == Array("+OK\r\n".utf8) })
+    }
+
     @Test(arguments: NodeShape.few)
     func `long values and pipelines pass in both directions`(_ shape: NodeShape) throws {
         let server = try shape.start(try TestCertificate.options())

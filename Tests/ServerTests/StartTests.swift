@@ -162,7 +162,8 @@ import Testing
         for line in server.logLines {
             #expect(JSON(Array(line.utf8)) != nil, "\(line)")
         }
-        let start = try #require(JSON(Array((server.logLines.first ?? "").utf8)))
+        let start = try #require(
+            JSON(Array((server.logLines.first { $0.contains("starting") } ?? "").utf8)))
         #expect(start["shards"]?.int == 1, "a number is one: \(server.logLines)")
     }
 

@@ -65,7 +65,12 @@ final class SecureChannel {
 
     /// As send(2) and recv(2) on a socket that does not block.
     func send(_ bytes: UnsafeRawBufferPointer) -> Int {
-        locked { outcome(SSL_write(handle, bytes.baseAddress, Int32(clamping: bytes.count))) }
+        let count = locked {
+            outcome(SSL_write(handle, bytes.baseAddress, Int32(clamping: bytes.count)))
+        }
+        guard count == 0, !bytes.isEmpty else { return count }
+        errno = EPIPE
+        return -1
     }
 
     func receive(_ room: UnsafeMutableRawBufferPointer) -> Int {

@@ -49,9 +49,18 @@ extension Shard {
     /// Asks the kernel once per connection and caches the result.
     mutating func isOwnUser(_ line: Line) -> Bool {
         if line.flags.isDisjoint(with: [.ownUser, .otherUser]) {
-            let isOwn = PeerUser.isOwn(transport.fd(of: line))
+            let isOwn = askWhetherOwnUser(line)
             line.flags.insert(isOwn ? .ownUser : .otherUser)
         }
         return line.flags.contains(.ownUser)
+    }
+
+    /// The streams of an HTTP/2 connection share its cached result.
+    @inline(never)
+    private mutating func askWhetherOwnUser(_ line: Line) -> Bool {
+        if let layer = unsafe line.layer, case .stream(_, let carrier) = unsafe layer.pointee.kind {
+            return isOwnUser(transport.line(carrier))
+        }
+        return PeerUser.isOwn(transport.fd(of: line))
     }
 }

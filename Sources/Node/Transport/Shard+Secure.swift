@@ -46,7 +46,12 @@ extension Shard {
         if unsafe transport.handshakeNs >= Self.handshakeNsMax || !layer.pointee.held.isEmpty {
             if unsafe layer.pointee.held.isEmpty { transport.handshakes.append(line.number) }
             unsafe layer.pointee.held += bytes
-            if unsafe layer.pointee.held.count > Self.heldBytesMax { close(line) }
+            let held = unsafe layer.pointee.held
+            guard held.count > Self.heldBytesMax else { return }
+            // This much input is a long request behind the end of the handshake. It cannot wait.
+            unsafe layer.pointee.held = []
+            unsafe held.withUnsafeBytes { unsafe decrypt(line, layer, session, $0) }
+            if line.state == .open, session.phase == .handshake { close(line) }
             return
         }
         let startNs = Clock.monotonicNs()
