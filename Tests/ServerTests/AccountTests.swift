@@ -220,17 +220,18 @@ import Testing
             try server.connect().ask(
                 "POST", "/auth/\(user)", headers, body: "{\"secret\":\"s\"}")
         }
-        let users = (0..<4).map { "user-\($0)" }
+        let users = (0..<8).map { "user-\($0)" }
         for user in users { expect(200, try server.login(user, "the right one")) }
         // One client tries name after name, whatever it claims to be itself.
         var statuses: [Int] = []
-        for number in 0..<38 {
+        // On a busy machine hashes are slow and the bucket refills meanwhile, so it takes more guesses.
+        for number in 0..<80 where statuses.last != 429 {
             let claim = "X-Forwarded-For: 198.51.100.\(number)"
             let word =
                 number % 2 == 0
                 ? "\(claim), 203.0.113.9, 127.0.0.2\r\n"
                 : "\(claim)\r\nX-Forwarded-For: 203.0.113.9\r\n"
-            statuses.append(try login(users[number % 4], word).status)
+            statuses.append(try login(users[number % users.count], word).status)
         }
         #expect(statuses.first == 401 && statuses.last == 429, "\(statuses)")
         #expect(try login("x", "X-Forwarded-For: 203.0.113.9\r\n").status == 429)

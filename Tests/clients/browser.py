@@ -1,6 +1,7 @@
 """Headless Chromium, driven by its DevTools protocol, a WebSocket of its own."""
 import asyncio
 import base64
+import contextlib
 import itertools
 import json
 import pathlib
@@ -103,8 +104,10 @@ class Page:
     async def until(self, script):
         """Waits until the page says that it is so."""
         for _ in range(LIMIT * 20):
-            if await self.run(script):
-                return
+            # A page that is being replaced by another runs no script.
+            with contextlib.suppress(AssertionError):
+                if await self.run(script):
+                    return
             await asyncio.sleep(0.05)
         raise AssertionError(f"never so: {script}; {await self.run('document.body.innerText')}")
 

@@ -54,9 +54,11 @@ def celery_runs_a_task():
 
 def rq_runs_a_job():
     from rq import Queue, SimpleWorker
-    queue = Queue("rq", connection=client())
+    # A worker sends CLIENT LIST, which is the admin's.
+    admin = client(password="the operator's")
+    queue = Queue("rq", connection=admin)
     job = queue.enqueue(operator.add, 2, 3)
-    SimpleWorker([queue], connection=client()).work(burst=True)
+    SimpleWorker([queue], connection=admin).work(burst=True)
     assert job.result == 5, job.get_status()
 
 

@@ -228,13 +228,13 @@ def proxy(place, said, language, text):
             tried = subprocess.run(
                 ["bash", "-c", f"""
                     for _ in $(seq 100); do curl -sf -o health 127.0.0.1:{port}/health && break; sleep 0.1; done
-                    timeout 3 curl -sN 127.0.0.1:{port}/default/subscribe/proxied >events &
-                    sleep 0.5
                     token=$(curl -s --json '{{"secret":"the writer knows it"}}' 127.0.0.1:6660/auth/writer |
                         sed 's/.*"token":"//; s/".*//')
+                    timeout 20 curl -sN 127.0.0.1:{port}/default/subscribe/proxied >events 2>&1 &
+                    sleep 0.5
                     curl -s -o /dev/null -X PUT -H "Authorization: Bearer $token" --json '{{"value":"yes"}}' \
                         127.0.0.1:6660/default/key/proxied
-                    sleep 0.3
+                    for _ in $(seq 100); do grep -q proxied events && break; sleep 0.1; done; kill $!
                     cat health events; curl -s -o /dev/null -w 'metrics %{{http_code}}' 127.0.0.1:{port}/metrics"""],
                 cwd=place.folder, env=place.environment, capture_output=True, text=True).stdout
             log.seek(0)
