@@ -7,14 +7,6 @@ import Wire
 @Suite("Fields of a hash with a time to live") struct FieldExpiryTests {
     private static let far = "4000000000000"
 
-    private func eventually(_ condition: () throws -> Bool) throws {
-        for _ in 0..<6000 {
-            if try condition() { return }
-            usleep(5000)
-        }
-        Issue.record("it never happened")
-    }
-
     private func fill(_ redis: RESPCaller, _ key: String, _ count: Int) throws -> [String] {
         let names = (0..<count).map { "field\($0)" }
         _ = try redis.ask(["HSET", key] + names.flatMap { [$0, "1"] })

@@ -30,6 +30,12 @@ import Testing
             .reduce(0, +)
     }
 
+    /// The same, once there are `least`. A shard publishes its figures after its replies have left.
+    static func steps(_ server: Server, awaiting least: Int) throws -> Int {
+        try eventually { try steps(server) >= least }
+        return try steps(server)
+    }
+
     static func members(_ reply: String) -> Set<Substring> {
         Set(reply.dropFirst().dropLast().split(separator: " "))
     }
@@ -50,7 +56,7 @@ import Testing
         /// Sends a command, and expects at least so many steps.
         func ask(_ stepsMin: Int, _ words: String...) throws -> String {
             let reply = try redis.ask(words)
-            let now = try Self.steps(server)
+            let now = try Self.steps(server, awaiting: before + stepsMin)
             #expect(now - before >= stepsMin, "\(words[0]) took \(now - before) steps")
             before = now
             return reply
@@ -103,7 +109,7 @@ import Testing
             return
         }
         #expect(all.map(RESPCaller.text) == Array(elements[1..<(elements.count - 1)]))
-        #expect(try Self.steps(server) - before >= 10)
+        try eventually { try Self.steps(server) - before >= 10 }
     }
 
     @Test(arguments: NodeShape.few)
@@ -125,7 +131,7 @@ import Testing
         let seen = try other.ask("ZCARD", key)
         #expect([Self.count, half].map { "\($0)" }.contains(seen))
         #expect(RESPCaller.text(try redis.hear()) == "\(half)")
-        #expect(try Self.steps(server) - before >= half / 512)
+        try eventually { try Self.steps(server) - before >= half / 512 }
         #expect(try redis.ask("ZRANGE", key, "99", "100") == "[m99 m\(100 + half)]")
         // In MULTI it is a part of the transaction.
         _ = try redis.ask("MULTI")
@@ -166,7 +172,7 @@ import Testing
         #expect(try redis.ask("COPY", "{k}list", "{k}copy") == "0")
         #expect(try redis.ask("COPY", "{k}list", "{k}copy", "REPLACE") == "1")
         #expect(try redis.ask("COPY", "{k}hash", "{k}hash2") == "1")
-        #expect(try Self.steps(server) - before >= 20)
+        try eventually { try Self.steps(server) - before >= 20 }
         #expect(try redis.ask("RENAME", "{k}copy", "{k}list2") == "OK")
         #expect(try redis.ask("RENAMENX", "{k}hash2", "{k}list2") == "0")
         #expect(try redis.ask("EXISTS", "{k}copy", "{k}list", "{k}list2") == "2")
