@@ -1,16 +1,18 @@
 #!/usr/bin/env python3
 """Measures three nodes on this machine, beside a single node and the bare engine.
 
-    bench-scripts/cluster.py [--smoke] [heard] [eventual] [strong] [rolling] [join]
+    bench-scripts/cluster.py [--smoke] [heard] [eventual] [strong] [small] [rolling] [join]
 
 NEEDLETAIL names the binary (default: .build/release/needletail). needletail-bench lies beside it, and
 ./dev engine has fetched the engine. --smoke only tries the script, with small numbers.
+`strong` needs etcd and h2load, and `small` needs the right to make control groups.
 
 Rates of nodes and times of eventual writes come from needletail-bench. This script takes the other figures,
 so they include Python's own time.
 """
 import json
 import os
+import re
 import resource
 import select
 import selectors
@@ -21,12 +23,14 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
 from statistics import median
 from types import SimpleNamespace
+from urllib.request import urlopen
 
 top = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 sys.path.insert(0, os.path.join(top, "Tests/Support"))
-from cluster_nodes import ADMIN, Member, Redis, eventually, free_port  # noqa: E402
+from cluster_nodes import ADMIN, Member, eventually, free_port  # noqa: E402
 from cluster_promises import log_in, same, settle  # noqa: E402
 from cluster_strong import Strong, await_majority, make_strong  # noqa: E402
 from durable_node import Connection, request  # noqa: E402
@@ -44,11 +48,11 @@ def report(what, figure, bar=""):
 
 
 @contextmanager
-def cluster(started=3):
+def cluster(started=3, launchers=([], [], [])):
     """Three members with one shard each, of which some run."""
     with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
-        nodes = [Member(number, [BINARY, "--engine", ENGINE, "--drain-timeout", "25"], folder, False)
-                 for number in [3, 6, 9]]
+        nodes = [Member(number, [*launcher, BINARY, "--engine", ENGINE, "--drain-timeout", "25"], folder, False)
+                 for number, launcher in zip([3, 6, 9], launchers)]
         for node in nodes:
             stack.callback(node.kill)
         for node in nodes[:started]:
@@ -60,8 +64,8 @@ def cluster(started=3):
         yield nodes
 
 
-def puts(node, *options):
-    command = [BINARY + "-bench", "put", f"{node.host}:{node.port}", "--user", "admin", "--quiet", "--json"]
+def load(kind, node, *options):
+    command = [BINARY + "-bench", kind, f"{node.host}:{node.port}", "--user", "admin", "--quiet", "--json"]
     if "--requests" not in options:
         command += ["--duration", f"{SECONDS}s", "--warmup", "500ms", "--size", len(VALUE)]
     found = json.loads(subprocess.check_output(
@@ -77,41 +81,60 @@ def listen(node, key, last_id=None):
     return stream
 
 
-def next_value(stream):
-    return next(json.loads(line[5:])["value"]["value"] for line in stream.text if b'"Updated"' in line)
+def values(lines):
+    return (json.loads(line[5:])["value"]["value"] for line in lines if b'"Updated"' in line)
+
+
+def p99(times):
+    return sorted(times)[len(times) * 99 // 100]
+
+
+def delays_ms(nodes, admin, listeners, rate, seconds):
+    """How long events take. Each listener has its own key, which is written on the node before its own."""
+    with ExitStack() as stack, selectors.DefaultSelector() as selector:
+        writers = [stack.enter_context(closing(Connection(node))) for node in nodes]
+        streams = [stack.enter_context(closing(listen(nodes[(key + 1) % 3], key))) for key in range(listeners)]
+        for peer in writers + streams:
+            selector.register(peer.socket, selectors.EVENT_READ, peer)
+        time.sleep(1)
+        sent, heard, began, count = [], 0, now(), rate * seconds
+        while heard < count:
+            if len(sent) < count and now() >= began + len(sent) / rate:
+                key = len(sent) % listeners
+                put = request("PUT", f"/live/key/{key}", {"value": len(sent)}, admin)
+                sent.append(now())
+                writers[key % 3].send(put)
+            # epoll waits for whole milliseconds, and select does not.
+            select.select([selector], [], [], max(0, began + len(sent) / rate - now()) if len(sent) < count else 10)
+            for ready, _ in selector.select(0):
+                peer, piece, arrived = ready.data, ready.fileobj.recv(1 << 16), now()
+                if peer in writers:
+                    continue
+                *lines, peer.unread = (peer.unread + piece).split(b"\n")
+                for number in values(lines):
+                    heard += 1
+                    yield 1000 * (arrived - sent[number])
+            if now() > began + seconds + 30:
+                same(heard, count)
 
 
 def heard():
     with cluster() as nodes:
-        admin, writer, stream = log_in(nodes[0], "admin", ADMIN), Connection(nodes[0]), listen(nodes[1], "k")
-        sent, times, began, count = [], [], now(), 1000 * SECONDS
-        while len(times) < count:
-            if len(sent) < count and now() >= began + len(sent) / 1000:
-                put = request("PUT", "/live/key/k", {"value": len(sent)}, admin)
-                sent.append(now())
-                writer.send(put)
-            pause = max(0, began + len(sent) / 1000 - now()) if len(sent) < count else 10
-            ready = select.select([stream.socket, writer.socket], [], [], pause)[0]
-            if stream.socket in ready:
-                *lines, stream.unread = (stream.unread + stream.socket.recv(1 << 16)).split(b"\n")
-                for _ in range(sum(b'"Updated"' in line for line in lines)):
-                    times.append(1000 * (now() - sent[len(times)]))
-            if writer.socket in ready:
-                writer.socket.recv(1 << 16)
-            if now() > began + SECONDS + 30:
-                same(len(times), count)
+        admin = log_in(nodes[0], "admin", ADMIN)
+        times = list(delays_ms(nodes, admin, 1, 1000, SECONDS))
         report("heard on another node at 1,000 writes a second, p50 ms", median(times), "<= 0.5")
-        report("  p99 ms", sorted(times)[len(times) * 99 // 100], "<= 5")
+        report("  p99 ms", p99(times), "<= 5")
         streams = [listen(node, "all") for node in nodes for _ in range(5000 // SHARE)]
         nodes[0].expect(201, "PUT", "/live/key/all", {"value": 1}, admin)
-        report("listeners on three nodes that heard one write", sum(map(next_value, streams)), f"= {len(streams)}")
+        report("listeners on three nodes that heard one write", sum(next(values(one.text)) for one in streams),
+               f"= {len(streams)}")
         for stream in streams:
             stream.close()
 
 
 def eventual():
     with cluster(1) as single, cluster() as nodes:
-        rounds = [[puts(node, "--connections", 1, "--rate", 1000 // SHARE)["latencies_ns"]["latency"]["p50"] / 1e6
+        rounds = [[load("put", node, "--connections", 1, "--rate", 1000 // SHARE)["latencies_ns"]["latency"]["p50"] / 1e6
                    for node in [single[0], nodes[0]]] for _ in range(3)]
     alone, member = map(median, zip(*rounds))
     report("write on a single node at 1,000 a second, p50 ms", alone)
@@ -171,23 +194,102 @@ def times_ms(write, clients):
             yield 1000 * (now() - began)
 
 
+def etcd_rate():
+    """Writes a second of three etcd members, over gRPC to the leader: 64 connections with 16 in flight."""
+    ports = [free_port() for _ in range(3)]
+    peers = {port: f"http://127.0.0.1:{port + 10000}" for port in ports}
+
+    def status(port):
+        with urlopen(f"http://127.0.0.1:{port}/v3/maintenance/status", b"{}", 5) as reply:
+            return json.load(reply)
+
+    def leader():
+        return next((port for port in ports if status(port).get("leader") == status(port)["header"]["member_id"]), None)
+    with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
+        for port, peer in peers.items():
+            url = f"http://127.0.0.1:{port}"
+            etcd = subprocess.Popen(
+                ["etcd", "--name", str(port), "--data-dir", f"{folder}/{port}", "--listen-client-urls", url,
+                 "--advertise-client-urls", url, "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
+                 "--initial-cluster", ",".join(f"{name}={at}" for name, at in peers.items())], stderr=subprocess.DEVNULL)
+            stack.callback(etcd.wait)
+            stack.callback(etcd.kill)
+        port = eventually(leader, "etcd elects no leader")
+        # A PutRequest in protobuf: the key "k" and the value, whose length takes two bytes.
+        put = b"\x0a\x01k\x12" + bytes([len(VALUE) % 128 + 128, len(VALUE) // 128]) + VALUE.encode()
+        Path(folder, "put").write_bytes(len(put).to_bytes(5, "big") + put)
+        subprocess.check_output(["h2load", "-c64", "-m16", f"-D{SECONDS}", "-d", f"{folder}/put", "-H",
+                                 "content-type: application/grpc", f"http://127.0.0.1:{port}/etcdserverpb.KV/Put"])
+        return int(status(port)["header"]["revision"]) / SECONDS
+
+
 def strong():
-    with bare_engines() as engines:
-        bare_ms = median(times_ms(Engine.__call__, engines))
+    def bare_rate(engine):
         for _ in range(63):
-            engines[0].post()
-        bare_rate = len(list(times_ms(Engine.__call__, engines[:1]))) / SECONDS
+            engine.post()
+        rate = len(list(times_ms(Engine.__call__, [engine]))) / SECONDS
+        same(all(engine.is_done() for _ in range(63)), True)
+        return rate
+
+    def own_rate(node, depth):
+        return load("put", node, "--table", "db9", "--connections", 64, "--pipeline", depth)["figures"]["rate"]
+    with bare_engines() as engines, cluster() as nodes:
+        clients = [Strong(node) for node in nodes]
+        times = [[median(times_ms(Engine.__call__, engines)),
+                  median(times_ms(lambda redis: redis("SET", "k", VALUE), clients))] for _ in range(3)]
+        rates = [[bare_rate(engine), own_rate(node, 1)] for engine, node in zip(engines, nodes)]
+        deep = median(own_rate(node, 16) for node in nodes)
+    (bare_ms, own_ms), (bare, wide), etcd = map(median, zip(*times)), map(median, zip(*rates)), etcd_rate()
     report("bare engine: one write at a time, p50 ms", bare_ms)
-    report("bare engine: 64 in flight, writes a second", bare_rate)
-    with cluster() as nodes:
-        own_ms = median(times_ms(lambda redis: redis("SET", "k", VALUE), [Strong(node) for node in nodes]))
-        report("strong write: one at a time, p50 ms", own_ms)
-        report("  ratio", own_ms / bare_ms, "<= 1.2")
-        wide, deep = [puts(nodes[0], "--table", "db9", "--connections", 64, "--pipeline", depth)["figures"]["rate"]
-                      for depth in [1, 16]]
-        report("strong writes a second: 64 connections", wide)
-        report("  ratio", wide / bare_rate, ">= 0.8")
-        report("strong writes a second: 16 in flight on each", deep, ">= 3 x etcd, which this script does not run")
+    report("strong write: one at a time, p50 ms", own_ms)
+    report("  ratio", own_ms / bare_ms, "<= 1.2")
+    report("bare engine: 64 in flight, writes a second", bare)
+    report("strong writes a second: 64 connections", wide)
+    report("  ratio", wide / bare, ">= 0.8")
+    report("etcd: 16 in flight on each, writes a second", etcd)
+    report("strong writes a second: 16 in flight on each", deep)
+    report("  ratio", deep / etcd, ">= 3")
+
+
+@contextmanager
+def limited(name, cpus):
+    """A command that starts another within so many processors and 512 MB, and the folders of its control group."""
+    root, name, quota = Path("/sys/fs/cgroup"), f"cluster-bench-{os.getpid()}-{name}", int(cpus * 100_000)
+    if (root / "cgroup.controllers").exists():
+        limits = {root / name / "cpu.max": f"{quota} 100000", root / name / "memory.max": 512 << 20}
+    else:
+        limits = {root / "cpu" / name / "cpu.cfs_quota_us": quota,
+                  root / "memory" / name / "memory.limit_in_bytes": 512 << 20}
+    folders = {file.parent for file in limits}
+    with ExitStack() as stack:
+        for folder in folders:
+            folder.mkdir()
+            stack.callback(eventually, lambda folder=folder: folder.rmdir() or True, "a group stays in use")
+        for file, limit in limits.items():
+            file.write_text(str(limit))
+        enter = "".join(f"echo $$ >{folder}/cgroup.procs && " for folder in folders)
+        yield ["sh", "-c", enter + 'exec "$@"', "sh"], folders
+
+
+def memory_kills(folder):
+    texts = [file.read_text() for file in [folder / "memory.events", folder / "memory.oom_control"] if file.exists()]
+    return sum(map(int, re.findall(r"oom_kill (\d+)", "".join(texts))))
+
+
+def small():
+    for cpus, get_bar, event_bar in [(0.5, 1, 5), (0.25, 20, 20)]:
+        with ExitStack() as stack, ThreadPoolExecutor(1) as pool:
+            launchers, groups = zip(*(stack.enter_context(limited(name, cpus)) for name in "abc"))
+            nodes = stack.enter_context(cluster(3, launchers))
+            delays = delays_ms(nodes, log_in(nodes[0], "admin", ADMIN), 5000 // SHARE, 300, 3 * SECONDS)
+            times = [next(delays)]
+            reads = pool.submit(load, "get", nodes[0], "--keys", 10, "--fill", "--connections", 8, "--rate", 500,
+                                "--duration", f"{2 * SECONDS}s")
+            times += delays
+            report(f"{cpus} CPU and 512 MB a node, 300 writes a second: GET p99 ms",
+                   reads.result()["latencies_ns"]["latency"]["p99"] / 1e6, f"<= {get_bar}")
+            report("  events on another node, p99 ms", p99(times), f"<= {event_bar}")
+            report("  killed for memory", sum(memory_kills(folder) for group in groups for folder in group), "= 0")
 
 
 class Audience:
@@ -274,28 +376,34 @@ def rolling():
     report("  largest share of streams that reconnect", audience.away_max / count, "<= 0.1")
 
 
+def turns(nodes):
+    """How many turns took at most 2.1 ms, the histogram's nearest bound, and how many there were.
+
+    A turn includes the time in which other processes had its core.
+    """
+    text = "".join(node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode() for node in nodes)
+    rows = re.findall(r'turn_duration_seconds_bucket{le="(.*)"} (\d+)', text)
+    return [sum(int(count) for bound, count in rows if bound.startswith(wanted)) for wanted in ["0.00209", "+Inf"]]
+
+
 def join():
     with cluster(1) as nodes:
         for node, count, bar in [(nodes[1], 100_000 // SHARE, "<= 1"), (nodes[2], 1_000_000 // SHARE, "< 30")]:
-            puts(nodes[0], "--table", "default", "--keys", count, "--requests", count, "--size", 100,
+            load("put", nodes[0], "--table", "default", "--keys", count, "--requests", count, "--size", 100,
                  "--distribution", "sequential", "--connections", 1, "--pipeline", 100)
-            settle(nodes[:nodes.index(node)])
-            redis, longest, began = Redis(nodes[0]), 0, now()
-            with ThreadPoolExecutor(1) as pool:
-                joined = pool.submit(node.start(nodes[0]).wait_ready)
-                while not joined.done():
-                    asked = now()
-                    redis("PING")
-                    longest = max(longest, now() - asked)
-                    time.sleep(0.002)
-                joined.result()
+            others = nodes[:nodes.index(node)]
+            settle(others)
+            eventually(lambda: nodes[0].ask("GET", "/metrics").json["queue_size"] == 0, "the engine stays behind")
+            before, began = turns(others), now()
+            node.start(nodes[0]).wait_ready()
             report(f"a node joins {count} records and is ready, s", now() - began, bar)
-            report("  longest PING on the first node, waits for a core included, ms", 1000 * longest, "<= 2 a turn")
+            short, total = (after - earlier for after, earlier in zip(turns(others), before))
+            report(f"  of {total} turns of the others, longer than 2.1 ms", total - short, "= 0")
             same(node.redis("DBSIZE"), count)
 
 
 if __name__ == "__main__":
-    parts = {part.__name__: part for part in [heard, eventual, strong, rolling, join]}
+    parts = {part.__name__: part for part in [heard, eventual, strong, small, rolling, join]}
     names = [word for word in sys.argv[1:] if word != "--smoke"] or list(parts)
     if set(names) - set(parts):
         sys.exit(__doc__)

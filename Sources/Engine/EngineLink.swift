@@ -62,7 +62,7 @@ public final class EngineLink {
     /// the engines.
     private static let contentionPauseMs: UInt64 = 2
     /// The first pause before another attempt to connect, and the longest: each is twice the one before.
-    private static let reconnectMsMin: UInt64 = 100
+    private static let reconnectMsMin: UInt64 = 10
     private static let reconnectMsMax: UInt64 = 2_000
     private static let connectWaitMs: UInt64 = 3_000
     /// After this much silence the link sends a PING. After as long again it drops the connection.
@@ -135,7 +135,7 @@ public final class EngineLink {
             prefix + subscriptions[number - 1], as: number, to: &socket!.output)
     }
 
-    /// Sends a live message to all who subscribed, this node included. It is dropped while there is no connection.
+    /// Sends a live message to the other subscribers. It is dropped while there is no connection.
     public func publish(_ subject: String, _ payload: [UInt8], replyTo: String? = nil) {
         guard isConnected, socket!.outputBytes + payload.count <= Self.liveBytesMax else { return }
         NATSWriter.publish(

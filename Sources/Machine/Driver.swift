@@ -104,6 +104,11 @@ import Glibc
         if case .uring(let driver) = self { unsafe driver.pointee.sendsInSlices = isWanted }
     }
 
+    /// Submits the queued sends now, instead of with the next `wait`.
+    public func submit() {
+        if case .uring(let driver) = self { unsafe driver.pointee.submit() }
+    }
+
     /// Shuts down the sending direction. The peer reads EOF and may still send.
     public func finishSending(_ index: UInt32) {
         switch self {

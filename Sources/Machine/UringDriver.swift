@@ -340,6 +340,8 @@ import Glibc
         return unsafe batch.all
     }
 
+    mutating func submit() { _ = unsafe io_uring_submit(ring) }
+
     private mutating func submitAndWait(timeoutNs: UInt64?) {
         var first: UnsafeMutablePointer<io_uring_cqe>? = nil
         if let timeoutNs {
@@ -505,7 +507,7 @@ import Glibc
     private mutating func nextSubmission() -> UnsafeMutablePointer<io_uring_sqe> {
         while true {
             if let sqe = unsafe io_uring_get_sqe(ring) { return unsafe sqe }
-            _ = unsafe io_uring_submit(ring)
+            submit()
         }
     }
 
@@ -529,7 +531,7 @@ import Glibc
     private mutating func submitSend(_ index: UInt32) {
         let endpoint = unsafe endpoints + Int(index)
         if sendsInSlices, unsafe io_uring_sq_ready(ring) >= Self.sliceMax {
-            _ = unsafe io_uring_submit(ring)
+            submit()
         }
         let sqe = unsafe nextSubmission()
         unsafe io_uring_prep_send(

@@ -3,9 +3,10 @@ import os
 import re
 import signal
 import socket
+from contextlib import closing
 
 from cluster_nodes import ADMIN, PATIENCE_S, Redis, Refusal, eventually, together
-from durable_node import Connection, Failure, request
+from durable_node import Connection, Failure, request, until
 
 BRIEF, LONG = [], []
 
@@ -263,6 +264,21 @@ def a_node_that_is_cut_off_gives_no_name_and_revives_no_key(nodes, spare):
     for node in nodes:
         log_in(node, "grace")
         node.expect(401, "GET", "/v1/kv", headers=key)
+
+
+@LONG.append
+def a_node_that_is_ready_has_the_writes_that_it_missed(nodes, spare):
+    writer, late = nodes[0], nodes[2]
+    for stop in [late.drain, late.wipe]:
+        stop()
+        keys = [f"missed:{stop.__name__}:{number}" for number in range(5000)]
+        writer.redis("MSET", *(word for key in keys for word in [key, 1]))
+        late.start(writer)
+        with closing(eventually(lambda: Connection(late, PATIENCE_S), "the node does not listen")) as http:
+            until(lambda: http.ask("GET", "/ready").status == 200, "the node is not ready", seconds=PATIENCE_S, pause=0)
+        same(late.redis("EXISTS", *keys), len(keys))
+        settle(nodes)
+        writer.redis("DEL", *keys)
 
 
 @LONG.append

@@ -17,6 +17,8 @@ struct ClusterDoor {
     private let bound: SocketAddress
     private let directory: String
     private let log: Log
+    /// Kept from the join, because deriving them is slow.
+    private var keys: ClusterKeys?
 
     init(
         _ configuration: Configuration, nodeID: String, bound: SocketAddress, directory: String,
@@ -30,7 +32,7 @@ struct ClusterDoor {
     }
 
     /// Returns the node's cluster. A node without one first joins the configured cluster, if any.
-    func enter() throws(SystemError) -> ClusterFile? {
+    mutating func enter() throws(SystemError) -> ClusterFile? {
         let known = try ClusterFile.read(directory)
         guard let secret = configuration.clusterSecret else {
             if let known, known.membership.members.count > 1 {
@@ -64,10 +66,10 @@ struct ClusterDoor {
         } catch {
             throw SystemError("join \(member)", ENOENT, hint: "\(error)")
         }
+        let keys = ClusterKeys(secret: secret.exposed)
+        self.keys = keys
         let joining = Joining(
-            member: member, rules: rules, keys: ClusterKeys(secret: secret.exposed),
-            directory: directory,
-            log: log)
+            member: member, rules: rules, keys: keys, directory: directory, log: log)
         let name = Randomness.identifier().text
         return try joining.join { local in
             let host = advertisedHost(local)
@@ -83,20 +85,17 @@ struct ClusterDoor {
         let me = cluster.flatMap { $0.membership[$0.origin] }
         let host = advertisedHost(nil)
         let settings = ClusterSettings(
-            secret: secret.exposed, directory: directory, nodeID: nodeID,
+            directory: directory, nodeID: nodeID,
             address: me?.address ?? address(host),
             engineListen: Self.text(Self.host(of: bound), enginePort),
             engineAddress: me?.engineAddress ?? Self.text(host, enginePort),
             enginePath: configuration.engine, signingKey: signingKey, rules: rules,
             silenceMaxMs: Int64(configuration.silenceMaxMs))
-        let log = log
-        exchange.allow { ClusterThread(settings, exchange, cluster, log).run() }
-        guard cluster != nil else { return }
-        // `/ready` reports not ready until the cluster thread updates the view.
-        exchange.view.withLock {
-            $0 = ClusterView(waitsFor: "it has not heard of the other members yet")
+        exchange.allow { [log, keys] in
+            let keys = keys ?? ClusterKeys(secret: secret.exposed)
+            ClusterThread(settings, keys, exchange, cluster, log).run()
         }
-        _ = exchange.start()
+        if cluster != nil { _ = exchange.start() }
     }
 
     /// The access control options. A member with weaker options would let clients bypass them.

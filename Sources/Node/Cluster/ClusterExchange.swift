@@ -85,7 +85,7 @@ import Synchronization
     /// The stamp of the strong log after this node's last proposal.
     let agreedStamp = Atomic<UInt64>(0)
     /// The cluster state that this node reports; nil if the node is alone.
-    let view = Guarded<ClusterView?>(nil)
+    let view: Guarded<ClusterView?>
 
     /// The node has joined a cluster and has nothing yet, so clients wait from the start on.
     let startsNew: Bool
@@ -99,6 +99,8 @@ import Synchronization
         self.shardWakers = shardWakers
         startsNew = cluster?.isNew ?? false
         startsAs = cluster?.origin ?? 0
+        view = Guarded(
+            cluster.map { _ in ClusterView(waitsFor: "it has not heard of the other members yet") })
         shards = shardWakers.map { _ in Guarded([]) }
         unsafe hasParcels = .allocate(capacity: shardWakers.count)
         for shard in shardWakers.indices {
@@ -170,7 +172,14 @@ import Synchronization
     // MARK: For the thread
 
     func send(_ parcel: ForThread) {
-        thread.withLock { $0.append(parcel) }
+        queue(parcel)
+        wakeThread()
+    }
+
+    /// The caller has to call `wakeThread` later.
+    func queue(_ parcel: ForThread) { thread.withLock { $0.append(parcel) } }
+
+    func wakeThread() {
         if !isThreadCalled.exchange(true, ordering: .acquiringAndReleasing) { waker.wake() }
     }
 

@@ -43,6 +43,8 @@ extension ClusterThread {
     /// A walk pauses while the outbox exceeds this size.
     private static let outboxBytesMax = 8 << 20
     private static let repeatMs: Int64 = 1000
+    /// The first request is lost until the engines have connected to each other.
+    private static let repeatBeginMs: Int64 = 40
     private static let silenceMs: Int64 = 5000
     /// How long a copy waits for the member that takes it.
     private static let abandonedMs: Int64 = 60_000
@@ -150,13 +152,17 @@ extension ClusterThread {
         guard copying == nil else { return }
         lastTicket += 1
         copying = Copying(
-            from: origin, number: lastTicket, repeatMs: nowMs + Self.repeatMs,
-            endMs: nowMs + Self.repeatMs)
+            from: origin, number: lastTicket, repeatMs: nowMs, endMs: nowMs + Self.repeatMs)
+    }
+
+    private func askBegin(_ copying: Copying) {
+        guard isConnected else { return }
+        self.copying!.repeatMs = nowMs + Self.repeatBeginMs
         var packer = Packer()
         packer.put(Batch.format)
         packer.put(Kind.begin)
-        packer.put(lastTicket)
-        link?.publish("n.\(origin)", packer.bytes, replyTo: inbox)
+        packer.put(copying.number)
+        link?.publish("n.\(copying.from)", packer.bytes, replyTo: inbox)
     }
 
     private func askPiece() {
@@ -181,7 +187,7 @@ extension ClusterThread {
             // The source member went silent. The replica will ask another member.
             self.copying = nil
         } else if nowMs >= copying.repeatMs {
-            askPiece()
+            if copying.next == nil { askBegin(copying) } else { askPiece() }
         }
     }
 

@@ -22,7 +22,7 @@ extension ClusterThread {
             } else if subject.hasPrefix("h.") {
                 receiveNote(payload)
             } else if subject.hasPrefix("c.") {
-                if subject != "c.\(ledger.next.origin)" { deliver(payload) }
+                deliver(payload)
             } else if subject.hasPrefix("n.") {
                 if let replyTo { receiveRequest(payload, replyTo) }
             } else {

@@ -105,7 +105,7 @@ extension ClusterThread {
         guard let me, let new = file.membership.add(request.member, at: nowMs) else { return }
         file.origin = me.origin
         ledger = Ledger(file, shards: exchange.shardCount)
-        isCaughtUp = true
+        catchUp = .done
         begin()
         admit(new, request)
     }
@@ -266,8 +266,11 @@ extension ClusterThread {
         let hasHeardAll =
             alive.count + 1 >= ledger.next.membership.members.count
             || nowMs >= doubtUntilMs
-        if !isClosed, replica.isCaughtUp, hasHeardAll { isCaughtUp = true }
-        view.isCaughtUp = isCaughtUp
+        if catchUp == .receiving, !isClosed, replica.isCaughtUp, hasHeardAll {
+            catchUp = .merging
+            setBarrier(.merged) { ($0.catchUp, $0.viewDueMs) = (.done, 0) }
+        }
+        view.isCaughtUp = catchUp == .done
         view.waitsFor =
             isClosed ? "the first copy of all records" : "changes of the other members"
         view.hasEngine = isConnected

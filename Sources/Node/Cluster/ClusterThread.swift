@@ -7,7 +7,6 @@ import Synchronization
 
 /// What the cluster's thread is given before it starts.
 struct ClusterSettings: Sendable {
-    var secret: String
     var directory: String
     var nodeID: String
     /// The advertised address, `host:port`.
@@ -75,8 +74,9 @@ final class ClusterThread {
     var covered: (position: UInt64, stamp: Stamp)?
     /// Clients of this node wait for the first copy.
     var isClosed = false
-    /// This node has received all changes that the other members had when this run began.
-    var isCaughtUp = false
+    /// How far this node is with the changes that the other members had when this run began.
+    enum CatchUp { case receiving, merging, done }
+    var catchUp = CatchUp.receiving
 
     /// Own changes from before this epoch are to be read from the shards.
     private var isRepeatDue = false
@@ -135,12 +135,14 @@ final class ClusterThread {
     /// detects the gap and reads them from the engine.
     static let mergingBytesMax = 64 << 20
 
-    init(_ settings: ClusterSettings, _ exchange: ClusterExchange, _ file: ClusterFile?, _ log: Log)
-    {
+    init(
+        _ settings: ClusterSettings, _ keys: ClusterKeys, _ exchange: ClusterExchange,
+        _ file: ClusterFile?, _ log: Log
+    ) {
         self.settings = settings
         self.exchange = exchange
         self.log = log
-        keys = ClusterKeys(secret: settings.secret)
+        self.keys = keys
         ledger = Ledger(file ?? ClusterFile(), shards: exchange.shardCount)
         members = Cluster.Members(file?.origin ?? 0, silenceMaxMs: settings.silenceMaxMs)
     }
@@ -176,7 +178,8 @@ final class ClusterThread {
 
     private var waitMs: Int {
         guard let replica else { return 1000 }
-        return !replica.outbox.isEmpty || !asked.isEmpty || !receiptWaits.isEmpty ? 20 : 100
+        let isIdle = replica.outbox.isEmpty && asked.isEmpty && receiptWaits.isEmpty
+        return isIdle && copying == nil ? 100 : 20
     }
 
     func ticket(for what: Asked) -> UInt64 {
@@ -479,6 +482,7 @@ final class ClusterThread {
         if sync.opens, isClosed {
             isClosed = false
             exchange.sendAll(.open)
+            viewDueMs = 0
             log.info("cluster joined", ("ms", Int(nowMs - startedMs)))
         }
     }

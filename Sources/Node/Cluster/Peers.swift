@@ -49,6 +49,8 @@ import Keyspace
     var changes: [Entry] = []
     /// Changes of earlier turns that are not safe yet, each with the position of its last.
     var unsafeChanges: [(position: CommitPosition, entries: [Entry])] = []
+    /// This turn has queued changes for the cluster thread and has not woken it yet.
+    var hasQueued = false
     var late: [UInt64: Late] = [:]
     var lateDueMs: UInt64 = 0
     /// The number of changes sent to the cluster thread, and the total including pending changes.

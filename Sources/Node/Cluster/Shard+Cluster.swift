@@ -101,10 +101,19 @@ extension Shard {
             store.peers.changes = []
         }
         while let first = store.peers.unsafeChanges.first, first.position <= limit {
-            store.peers.exchange.send(.changed(first.entries))
+            store.peers.exchange.queue(.changed(first.entries))
+            store.peers.hasQueued = true
             store.peers.sentCount += UInt64(first.entries.count)
             store.peers.unsafeChanges.removeFirst()
         }
+    }
+
+    /// The turn's replies leave first, because the thread may take this processor.
+    @inline(never)
+    mutating func wakeClusterThread() {
+        store.peers.hasQueued = false
+        transport.driver.submit()
+        store.peers.exchange.wakeThread()
     }
 
     // MARK: Syncs

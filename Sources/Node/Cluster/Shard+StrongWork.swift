@@ -28,7 +28,8 @@ extension Shard {
     @inline(never)
     mutating func propose(_ work: TableWork, from line: Line, ticket: UInt64) {
         if let place = mail.pending.place(of: ticket), case .line = mail.pending.recipient(place) {
-            unsafe mail.pending.places[Int(place)].shape.insert(.agreed)
+            let places = unsafe mail.pending.places
+            unsafe places[Int(place)].shape.insert(.agreed)
             if !isStrong(work.table) { hold(line, until: ticket) }
         }
         propose(work, ticket: ticket)

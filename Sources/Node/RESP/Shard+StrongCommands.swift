@@ -228,12 +228,14 @@ extension Shard {
     }
 
     private mutating func refuse(_ failure: StrongRequest.Failure) -> Care {
-        unsafe resp.pointee.out.add(Self.reply(to: failure))
+        let state = unsafe resp
+        unsafe state.pointee.out.add(Self.reply(to: failure))
         return .isAnswered
     }
 
     private mutating func refuse(_ error: StaticString) -> Care {
-        unsafe resp.pointee.out.error(error)
+        let state = unsafe resp
+        unsafe state.pointee.out.error(error)
         return .isAnswered
     }
 

@@ -146,6 +146,7 @@ import Wire
             publishMailboxes()
             flushDirty()
             if transport.carriers.count > 0 { flushCarriers() }
+            if store.peers.hasQueued { wakeClusterThread() }
             endSubscriptions()
             if !store.heldTables.isEmpty { releaseHeldTables() }
             giveMemoryBack()

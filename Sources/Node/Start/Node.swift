@@ -44,7 +44,7 @@ public enum Node {
             host: configuration.listen.host, port: configuration.listen.port)
         let listener = try Listener.listen(on: address)
         let respListener = try listenForRESP(configuration)
-        let door = ClusterDoor(
+        var door = ClusterDoor(
             configuration, nodeID: directory.nodeID, bound: listener.address,
             directory: directory.path, log: log)
         let cluster = try door.enter()

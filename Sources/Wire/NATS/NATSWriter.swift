@@ -7,7 +7,7 @@ public enum NATSWriter {
     ) {
         output += "CONNECT {\"verbose\":false,\"pedantic\":false,\"headers\":true,".utf8
         output += "\"no_responders\":true,\"protocol\":1,\"lang\":\"swift\",\"version\":\"1\",".utf8
-        output += "\"tls_required\":\(needsTLS),\"name\":".utf8
+        output += "\"echo\":false,\"tls_required\":\(needsTLS),\"name\":".utf8
         appendJSON(name, to: &output)
         if !user.isEmpty {
             output += ",\"user\":".utf8
