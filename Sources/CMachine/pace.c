@@ -81,5 +81,7 @@ void machine_pace_end(void) {
     sigemptyset(&set);
     sigaddset(&set, pace_signal);
     pthread_sigmask(SIG_BLOCK, &set, NULL);
+    // On a crowded processor the ticks can miss this thread for long.
+    rest(0);
     pace.share = 0;
 }

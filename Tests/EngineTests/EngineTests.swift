@@ -184,7 +184,8 @@ private let hasEngine = ConditionTrait.enabled(
     }
 }
 
-@Suite("Engines that are there already") struct AddressTests {
+/// The tests take turns, because they set a variable of the environment.
+@Suite("Engines that are there already", .serialized) struct AddressTests {
     @Test
     func
         `their addresses come from the environment with a password, or from the command line without`()

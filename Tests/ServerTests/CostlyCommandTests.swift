@@ -44,6 +44,22 @@ import Testing
         #expect(try greedy.ask("PING") == "PONG")
     }
 
+    @Test(arguments: [["GETEX", "text"], ["RPOPLPUSH", "list", "list"]])
+    func `writes that return a long value stay within the memory for clients`(_ words: [String])
+        throws
+    {
+        let server = try NodeShape(io: .epoll, shards: 1).start([
+            "--client-memory", "16MiB", "--max-value", "1MiB",
+        ])
+        let (redis, value) = (try RESPCaller(server), String(repeating: "v", count: 500_000))
+        for step in [["SET", "text", value], ["RPUSH", "list", value], ["MULTI"]] {
+            _ = try redis.ask(step)
+        }
+        for _ in 0..<60 { _ = try redis.ask(words) }
+        #expect(try redis.ask("EXEC").hasSuffix("has no room for the reply]"))
+        #expect(try redis.ask("LLEN", "list") == "1")
+    }
+
     @Test func `an estimate of infinity does not end the node`() throws {
         let server = try Server.start()
         let redis = try RESPCaller(server)

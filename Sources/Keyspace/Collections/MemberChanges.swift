@@ -107,6 +107,7 @@ extension Keyspace {
         if members.count == 0 {
             return Made(ref: live == nil ? 0 : ref, isEmpty: true, edited: place)
         }
+        guard unsafe members.value.count <= writtenBytesMax else { return Made(ref: 0, edited: 0) }
         let new = unsafe store(head, key.hash, key.bytes, members.value, over: ref)
         return Made(ref: new, edited: place)
     }

@@ -76,7 +76,7 @@ import Synchronization
     private let isThreadCalled = Atomic(false)
     /// Ends the thread's wait.
     let waker: Waker
-    /// Bytes of records that shards have not merged yet.
+    /// Bytes of records and published messages that wait for the shards.
     let mergingBytes = Atomic(0)
     /// Until when the shards may act as the home, by the monotonic clock.
     let homeUntilMs = Atomic<UInt64>(0)
@@ -149,6 +149,11 @@ import Synchronization
         if unsafe !hasParcels[shard].exchange(true, ordering: .acquiringAndReleasing) {
             shardWakers[shard].wake()
         }
+    }
+
+    /// What a parcel `published` counts for in `mergingBytes`.
+    static func publishedBytes(_ channel: [UInt8], _ message: [UInt8]) -> Int {
+        channel.count + message.count + 128
     }
 
     func sendAll(_ parcel: ForShard) {

@@ -48,14 +48,17 @@ extension ClusterThread {
         }
     }
 
-    /// A message for everybody who has subscribed to its channel.
+    /// Passes a published message to the shards, or drops it if they are too far behind.
     private func deliver(_ payload: [UInt8]) {
         var from = Unpacker(payload)
         guard from.take(UInt8.self) == Batch.format else { return }
         let channel = from.takeBytes()
         let message = from.takeBytes()
         let isSharded = from.takeFlag()
-        if from.isWhole {
+        if from.isWhole, !isCrowded {
+            exchange.mergingBytes.add(
+                exchange.shardCount * ClusterExchange.publishedBytes(channel, message),
+                ordering: .relaxed)
             exchange.sendAll(.published(channel: channel, message: message, isSharded: isSharded))
         }
     }

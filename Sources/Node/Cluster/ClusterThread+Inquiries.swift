@@ -14,7 +14,7 @@ struct Inquiry: Sendable {
     var shard: Int
     var number: UInt64
 
-    var endMs: Int64 = 0
+    var beganMs: Int64 = 0
     var repeatMs: Int64 = 0
     var counts: [Origin: Int] = [:]
     /// The end of the origin's chain, some time after the write.
@@ -23,17 +23,22 @@ struct Inquiry: Sendable {
 
 extension ClusterThread {
     private static let inquiryMs: Int64 = 5000
+    /// While this many wait, they end after `crowdedMs`, so that made-up tokens leave room for real ones.
+    private static let inquiryCrowd = 2048
+    private static let crowdedMs: Int64 = 100
     private static let inquireEveryMs: Int64 = 200
 
     func begin(_ inquiry: Inquiry) {
         var inquiry = inquiry
-        inquiry.endMs = nowMs + Self.inquiryMs
+        inquiry.beganMs = nowMs
         // A late answer to an earlier run must not match.
         inquiries[UInt64.random(in: 0 ... .max)] = inquiry
     }
 
     func tendInquiries() {
         for (id, inquiry) in inquiries {
+            let waitMs = inquiries.count > Self.inquiryCrowd ? Self.crowdedMs : Self.inquiryMs
+            let isLate = nowMs >= inquiry.beganMs + waitMs
             let question: Note
             var silent: [Origin] = []
             let result: Int?
@@ -48,10 +53,10 @@ extension ClusterThread {
             case .subscribers(let table, let key):
                 question = .askSubscribers(id: id, table: table, key: key)
                 silent = living.filter { inquiry.counts[$0] == nil }
-                let isOver = silent.isEmpty || nowMs >= inquiry.endMs
+                let isOver = silent.isEmpty || isLate
                 result = isOver ? inquiry.counts.values.reduce(0, +) : nil
             }
-            if result != nil || nowMs >= inquiry.endMs {
+            if result != nil || isLate {
                 inquiries[id] = nil
                 setBarrier(.merged) {
                     $0.exchange.send(.inquired(number: inquiry.number, result), to: inquiry.shard)

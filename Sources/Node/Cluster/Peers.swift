@@ -6,8 +6,6 @@ import Keyspace
     /// Records from this length on are not sent with every change, but at most every `lateMs`.
     static let longBytesMin = 4096
     static let lateMs: UInt64 = 100
-    /// A long record that expires sooner is sent at once.
-    static let lifeMsMin: Int64 = 5000
     /// How long a shard may merge in one turn.
     static let mergeNsMax: UInt64 = 500_000
     /// The size and time limits for one slice of a walk.

@@ -27,10 +27,7 @@ extension Shard {
         if change.stamp.origin == store.peers.origin {
             store.peers.exchange.newestStamp.max(change.stamp.rawValue, ordering: .relaxed)
         }
-        // A record that expires before it is sent would leave its former value on the other nodes.
-        if change.kind == .updated, change.record.valueCount >= Peers.longBytesMin,
-            change.record.expiresAt == 0 || change.record.expiresAt > turn.wallMs + Peers.lifeMsMin
-        {
+        if change.kind == .updated, change.record.valueCount >= Peers.longBytesMin {
             let key = unsafe change.record.key
             let hash = unsafe store.keyspace.hashing.hash(change.table, key)
             if store.peers.late.isEmpty, store.peers.lateDueMs < turn.nowMs {
@@ -65,10 +62,10 @@ extension Shard {
             key: [], value: logged.travelling, stamp: record.stamp, isTombstone: record.isTombstone)
     }
 
+    /// An expired record travels too, or its former value would stay on the other nodes.
     private mutating func entry(of late: Peers.Late) -> Entry? {
         let record = unsafe late.key.withUnsafeBytes { bytes in
-            unsafe store.keyspace.get(
-                Key(late.table, bytes, store.keyspace.hashing), at: turn.wallMs)
+            unsafe store.keyspace.lastVersion(of: Key(late.table, bytes, store.keyspace.hashing))
         }
         guard let record else { return nil }
         if Int(record.table) >= store.tables.count { store.registry.update(&store.tables) }
@@ -77,7 +74,6 @@ extension Shard {
 
     mutating func noteLate() {
         for late in store.peers.late.values {
-            // If the record was deleted meanwhile, its deletion is already queued.
             if let entry = entry(of: late) { store.peers.changes.append(entry) }
         }
         store.peers.late.removeAll(keepingCapacity: true)
@@ -221,6 +217,8 @@ extension Shard {
         case .countSubscribers(let table, let key, let id, let asker):
             sendSubscriberCount(table, key, id: id, to: asker)
         case .published(let channel, let message, let isSharded):
+            store.peers.exchange.mergingBytes.subtract(
+                ClusterExchange.publishedBytes(channel, message), ordering: .relaxed)
             unsafe channel.withUnsafeBytes { channel in
                 unsafe message.withUnsafeBytes {
                     unsafe deliverPublished(channel, $0, isSharded: isSharded)

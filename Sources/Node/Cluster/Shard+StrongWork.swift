@@ -17,6 +17,11 @@ extension Shard {
         needsAgreement(work.table, work.consistency, isRead: work.kind == .get)
     }
 
+    /// Requests can wait for other nodes for seconds, so they leave a quarter of the reply slots free.
+    var mayWaitForCluster: Bool {
+        mutating get { mail.pending.hasFree(PendingReplies.capacity / 4) }
+    }
+
     /// Whether the memory for clients has room for a copy of a request. Slots bound the short ones.
     mutating func mayPropose(bytes: Int) -> Bool {
         if unsafe bytes <= Key.bytesMax || state.pointee.clientMemory.hasRoom(bytes) { return true }
@@ -41,7 +46,7 @@ extension Shard {
         _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ line: Line,
         _ shape: ReplyShape
     ) {
-        guard unsafe mayPropose(bytes: work.value.count) else {
+        guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else {
             return replyError(line, shape, .serviceUnavailable, .tooBusy)
         }
         let (kept, name) = (KeptWork(work), unsafe Array(table))

@@ -34,11 +34,14 @@ extension Shard {
     ) -> Submitted {
         if let line, isInCluster {
             if needsAgreement(work) {
-                guard unsafe mayPropose(bytes: work.value.count) else { return .busy }
+                guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else {
+                    return .busy
+                }
                 propose(work, from: line, ticket: ticket(&self))
                 return .pending
             }
             if work.readsFirst, !claimHome() {
+                guard mayWaitForCluster else { return .busy }
                 waitForHome(work, line, ticket: ticket(&self))
                 return .pending
             }

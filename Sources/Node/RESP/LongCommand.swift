@@ -100,6 +100,8 @@ extension Shard {
         case .keys:
             // A pattern may be compared at every position of a key.
             return store.keyspace.count(of: context.table) * max(8, unsafe words[1].count) / 64
+        // The most that LCS may take: an earlier command of the transaction can still make its strings.
+        case .lcs: return 10_000
         case .copy, .rename, .renamenx:
             let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
             return (store.keyspace.get(key, at: turn.wallMs)?.valueCount ?? 0) / 4096 + 2

@@ -65,6 +65,9 @@ extension Shard {
         }
     }
 
+    /// A WAIT outlives its connection, so the connection limit does not bound them.
+    private static var waitsMax: Int { 4096 }
+
     private mutating func waitForReceipts(
         _ line: Line, _ facts: CommandFacts, _ words: RESPWords
     ) -> Care {
@@ -77,6 +80,9 @@ extension Shard {
         guard line.state == .open else { return .isAnswered }
         // The connection's earlier writes may still be on their way to other shards.
         guard line.pendingCount == 0, mail.pending.hasFreeForRequest else { return .waits }
+        guard mayWaitForCluster, store.peers.gate.receiptSteps.count < Self.waitsMax else {
+            return refuse(Self.busy)
+        }
         countCommand(facts)
         let ticket = awaitAnswer(line, [])
         line.flags.insert(.servesManyKeys)

@@ -32,6 +32,9 @@ extension Shard {
     static var outOfRoom: StaticString {
         "OOM the node's memory for its clients is full: read the pending replies, or try again"
     }
+    private static var replyDropped: StaticString {
+        "OOM the command was carried out, but the node's memory for its clients has no room for the reply"
+    }
     /// How many values the collected replies may refer to. Further values are copied.
     private static var insertsMax: Int { 1024 }
 
@@ -41,6 +44,10 @@ extension Shard {
         _ record: Record, _ context: RESPContext, into out: inout RESPWriter
     ) -> Bool {
         guard out.inserts.count < Self.insertsMax else {
+            guard unsafe state.pointee.clientMemory.hasRoom(record.valueCount) else {
+                out.error(Self.outOfRoom)
+                return false
+            }
             unsafe out.bulk(text(record))
             return true
         }
@@ -149,13 +156,19 @@ extension Shard {
         return true
     }
 
-    /// Moves a long reply to counted client memory. If that is full, the command fails, unless it
-    /// may have changed something.
+    /// Moves a long reply to counted client memory. If that is full, the reply is dropped, unless it
+    /// holds values that the command has taken out of the store.
     @inline(never)
     mutating func settleReply(_ facts: CommandFacts, from start: Int, _ out: inout RESPWriter) {
-        if moveToClientMemory(&out, from: start, isNeeded: facts.flags.contains(.write)) { return }
+        let writes = facts.flags.contains(.write)
+        let takesOut =
+            switch facts.command {
+            case .getex, .sort, .lmove, .rpoplpush, .blmove, .brpoplpush: false
+            default: writes
+            }
+        if moveToClientMemory(&out, from: start, isNeeded: takesOut) { return }
         out.rewind(to: start)
-        out.error(Self.outOfRoom)
+        out.error(writes ? Self.replyDropped : Self.outOfRoom)
     }
 
     /// The values that the output refers to, from position `start` on.

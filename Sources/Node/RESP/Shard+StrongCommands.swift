@@ -136,6 +136,7 @@ extension Shard {
     private mutating func propose(
         _ queue: CommandQueue, watched: [WatchedKey]?, _ line: Line, _ context: RESPContext
     ) -> Care {
+        guard mayWaitForCluster else { return refuse(Self.busy) }
         guard mayPropose(bytes: queue.bytes) else { return refuse(Self.outOfRoom) }
         var names = (watched ?? []).map { StrongRequest.Name(table: $0.table, key: $0.key) }
         for (number, entry) in queue.entries.enumerated() {
@@ -179,6 +180,15 @@ extension Shard {
 
     /// A request runs in one turn.
     private static var strongKeysMax: Int { 4096 }
+    private static var strongEffortUsMax: Int { 20_000 }
+
+    private mutating func fitsOneTurn(_ queue: CommandQueue) -> Bool {
+        var sum = 0
+        for (number, entry) in queue.entries.enumerated() where sum <= Self.strongEffortUsMax {
+            sum += queue.withWords(number) { effort(entry.facts, $0, entry.context) }
+        }
+        return sum <= Self.strongEffortUsMax
+    }
 
     private mutating func draft(
         _ queue: CommandQueue, _ watched: [WatchedKey]?, _ context: RESPContext
@@ -191,6 +201,10 @@ extension Shard {
             }
             if stamp == one.stamp { continue }
             out.nullArray()
+            return LongText(unsafe Array(out.written))
+        }
+        guard queue.entries.count == 1 || fitsOneTurn(queue) else {
+            out.error("EXECABORT This transaction is too much work for a strong table: split it")
             return LongText(unsafe Array(out.written))
         }
         if watched != nil { out.array(queue.entries.count) }
@@ -233,7 +247,7 @@ extension Shard {
         return .isAnswered
     }
 
-    private mutating func refuse(_ error: StaticString) -> Care {
+    mutating func refuse(_ error: StaticString) -> Care {
         let state = unsafe resp
         unsafe state.pointee.out.error(error)
         return .isAnswered

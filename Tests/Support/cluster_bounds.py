@@ -1,0 +1,76 @@
+"""What one client of a cluster must not do to the data, to the memory and to other clients."""
+import re
+from contextlib import ExitStack, closing
+
+from cluster_nodes import PATIENCE_S, Redis, Refusal, eventually
+from cluster_promises import BRIEF, LONG, refused, same, settle
+from cluster_strong import Strong, await_majority, make_strong
+from durable_node import Connection, request
+
+
+def peak_mib(node):
+    with open(f"/proc/{node.process.pid}/status") as status:
+        return int(re.search(r"VmHWM:\s+(\d+)", status.read())[1]) >> 10
+
+
+@BRIEF.append
+def a_hash_cannot_outgrow_a_message_in_one_command(nodes, spare):
+    nodes[0].redis("HSET", "wide", "n", 0)
+    same(refused(nodes[0], "HSET", "wide", "a", "a" * 8_000_000, "b", "b" * 8_000_000)[:3], "OOM")
+    same(nodes[0].redis("HKEYS", "wide"), ["n"])
+
+
+@BRIEF.append
+def a_long_field_that_expires_at_once_is_gone_on_all_nodes(nodes, spare):
+    with closing(Redis(nodes[0])) as redis:
+        redis.pipeline(("HSET", "brief", "secret", "s" * 100_000), ("WAIT", 2, 0),
+                       ("HPEXPIRE", "brief", 1, "FIELDS", 1, "secret"))
+    eventually(lambda: not any(node.redis("EXISTS", "brief") for node in nodes), "a node keeps the field")
+
+
+@BRIEF.append
+def changes_of_a_long_value_that_expires_soon_share_one_copy(nodes, spare):
+    before = peak_mib(nodes[0])
+    Redis(nodes[0]).pipeline(("HSET", "soon", "long", "v" * (1 << 20)), ("MULTI",), ("PEXPIRE", "soon", 900),
+                             *[("HINCRBY", "soon", "n", 1)] * 400, ("EXEC",))
+    same(peak_mib(nodes[0]) - before < 100, True)
+
+
+@BRIEF.append
+def a_strong_transaction_that_would_hold_up_its_shard_is_refused(nodes, spare):
+    make_strong(nodes[0])
+    try:
+        reply = Strong(nodes[0]).pipeline(("MULTI",), *[("LCS", "{a}1", "{a}2")] * 10, ("EXEC",))
+    except Refusal as refusal:
+        reply = str(refusal)
+    same("too much work" in reply, True)
+
+
+@LONG.append
+def reads_that_wait_for_a_majority_leave_room_for_other_clients(nodes, spare):
+    make_strong(nodes[0])
+    *others, node = nodes
+    for other in others:
+        other.kill()
+    with ExitStack() as stack:
+        for _ in range(17):
+            stack.enter_context(closing(Connection(node))).send(request("GET", "/db9/key/k") * 1000)
+        # Each of the reads waits for 10 seconds.
+        for _ in range(200):
+            same(Connection(node, 5).ask("GET", "/health").status, 200)
+    for other in others:
+        other.start()
+    for other in others:
+        other.wait_ready()
+    settle(nodes)
+    await_majority(nodes)
+
+
+@LONG.append
+def made_up_tokens_leave_room_for_a_real_one(nodes, spare):
+    node, admin = nodes[2], make_strong(nodes[0])
+    for _ in range(4400):
+        with closing(Connection(node, PATIENCE_S)) as http:
+            http.send(request("GET", "/db9/key/k", headers=[f"X-Needletail-Token: {1 << 63}"]))
+    token = nodes[0].ask("PUT", "/default/key/real", {"value": 1}, admin).headers["x-needletail-token"]
+    node.expect(200, "GET", "/default/key/real", None, admin, headers=[f"X-Needletail-Token: {token}"])
