@@ -1,12 +1,8 @@
-import Glibc
+import TestClient
 import Testing
 
-/// Waits until a condition holds. The test fails if that takes more than half a minute.
+/// Fails the test unless a condition holds in time.
 func eventually(at place: SourceLocation = #_sourceLocation, _ condition: () throws -> Bool) throws
 {
-    for _ in 0..<6000 {
-        if try condition() { return }
-        usleep(5000)
-    }
-    Issue.record("it never happened", sourceLocation: place)
+    if try !becomes(condition) { Issue.record("it never happened", sourceLocation: place) }
 }
