@@ -20,6 +20,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not reach its engine. Read engine/engine.log in its --dir."
+      - alert: NeedletailEngineSick
+        expr: needletail_cluster_engine_healthy == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The engine of {{ $labels.instance }} has no leader, or is behind."
       - alert: NeedletailReplicationLags
         expr: needletail_cluster_lag_seconds > 30 and needletail_cluster_members_alive == needletail_cluster_members
         for: 2m

@@ -68,6 +68,15 @@ public struct Membership: Equatable, Sendable {
         number += 1
     }
 
+    /// Returns whether the document has changed.
+    public mutating func renameEngine(of origin: Origin, to name: String) -> Bool {
+        guard let place = origins.firstIndex(of: origin), members[place].engineName != name
+        else { return false }
+        members[place].engineName = name
+        number += 1
+        return true
+    }
+
     public var packed: [UInt8] {
         var packer = Packer()
         packer.put(Batch.format)

@@ -88,7 +88,6 @@ public struct Replica: Sendable {
         }
     }
 
-    public static let heartbeatMs: Int64 = 500
     public static let storeEveryMs: Int64 = 50
     static let replyWaitMs: Int64 = 1000
     /// About 4 MB for one request, which leaves the link room for other live messages.
@@ -152,6 +151,8 @@ public struct Replica: Sendable {
 
     /// Batches end after the entry that reaches this size.
     public var batchBytesMax = 256 << 10
+    /// A node without changes sends an empty batch this often.
+    public var heartbeatMs: Int64 = 500
 
     /// A new node accepts no changes and no writes until it has its first copy.
     public private(set) var isNew: Bool
@@ -176,9 +177,13 @@ public struct Replica: Sendable {
         return cursor.claim >= stamp || mark.map { cursor.mark >= $0 } ?? false
     }
 
-    /// Whether this node has all changes of the other members, as far as it knows.
-    public var isCaughtUp: Bool {
-        !isNew && members.values.allSatisfy { !$0.hasGap && !$0.needsCopy }
+    /// Whether this node has all changes of the living members, as far as it knows. A dead member
+    /// may be the only one that has its last changes.
+    public func isCaughtUp(with living: Set<Origin>) -> Bool {
+        !isNew
+            && members.allSatisfy {
+                !$0.value.hasGap && !$0.value.needsCopy || !living.contains($0.key)
+            }
     }
 
     /// Begins an epoch. Its number must be greater than all before, and on disk already.
@@ -315,7 +320,7 @@ public struct Replica: Sendable {
             following = epochs
             followingAt = last
         }
-        if published < last || now - lastPublishedMs >= Replica.heartbeatMs {
+        if published < last || now - lastPublishedMs >= heartbeatMs {
             repeat {
                 // Changes already in `E` are not published live.
                 let batch = batch(after: max(published, outboxStart))

@@ -83,6 +83,9 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     /// How many operations go into one proposal.
     public static var operationsMax: Int { 1024 }
     static var replyWaitMs: Int64 { 1000 }
+    static var handoverWaitMs: Int64 { 20 }
+    /// Repeating a larger proposal that often would fill the connection.
+    static var handoverBytesMax: Int { 64 << 10 }
 
     private let origin: Origin
     private let epoch: UInt32
@@ -91,6 +94,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     private var waiting: [Waiting] = []
     private var inFlight: InFlight?
     private var appendDueMs: Int64 = 0
+    private var handoverUntilMs: Int64 = 0
     /// The highest sequence known to exist.
     private var known: UInt64 = 0
     private var readDueMs: Int64 = 0
@@ -104,6 +108,13 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
 
     public mutating func submit(_ operation: Operation, ticket: UInt64) {
         waiting.append(Waiting(ticket: ticket, operation: operation))
+    }
+
+    /// An engine is about to stop. If it leads, it drops appends without a reply while it hands over,
+    /// so for a second they are repeated sooner.
+    public mutating func expectHandover(at now: Int64) {
+        handoverUntilMs = now + Self.replyWaitMs
+        appendDueMs = min(appendDueMs, now + Self.handoverWaitMs)
     }
 
     /// Once a turn: proposes waiting operations and repeats unanswered requests.
@@ -142,7 +153,10 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         }
         if let inFlight, now >= appendDueMs {
             // The same proposal with the same expectation can be stored only once.
-            appendDueMs = now + Self.replyWaitMs
+            let isUrgent =
+                now < handoverUntilMs
+                && inFlight.proposal.entries.reduce(0) { $0 + $1.size } <= Self.handoverBytesMax
+            appendDueMs = now + (isUrgent ? Self.handoverWaitMs : Self.replyWaitMs)
             outputs.append(.append(inFlight.proposal, expecting: inFlight.expected))
         }
         return outputs

@@ -7,12 +7,13 @@ extension EngineLink.Address {
     public static func parse(
         _ text: String, isCommandLine: Bool
     ) throws(EngineFailure) -> [EngineLink.Address] {
+        // An error never quotes the text, which may hold a password.
         var addresses: [EngineLink.Address] = []
         for part in text.split(separator: ",") {
             let pieces = part.split(separator: "://", maxSplits: 1)
             guard pieces.count == 2, pieces[0] == "nats" || pieces[0] == "tls" else {
                 throw EngineFailure(
-                    "\(part) is no address of an engine", hint: "write nats://host:port")
+                    "an address of the engine has another form", hint: "write nats://host:port")
             }
             let at = pieces[1].lastIndex(of: "@")
             let place = at.map { pieces[1][pieces[1].index(after: $0)...] } ?? pieces[1]
@@ -27,7 +28,8 @@ extension EngineLink.Address {
             let port = colon.map { UInt16(place[place.index(after: $0)...]) } ?? 4222
             let host = place[..<(colon ?? place.endIndex)].drop { $0 == "[" }.prefix { $0 != "]" }
             guard let port, port > 0, !host.isEmpty else {
-                throw EngineFailure("\(place) is no host and port", hint: "write nats://host:port")
+                throw EngineFailure(
+                    "an address of the engine lacks host or port", hint: "write nats://host:port")
             }
             var address = EngineLink.Address(
                 host: String(host), port: port, user: String(person.first ?? ""),

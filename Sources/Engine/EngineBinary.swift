@@ -60,7 +60,7 @@ public struct EngineBinary: Equatable, Sendable {
         return numbers.count == 3 && !numbers.lexicographicallyPrecedes(oldest)
     }
 
-    private static func text(_ version: [Int]) -> String {
+    static func text(_ version: [Int]) -> String {
         version.map(String.init).joined(separator: ".")
     }
 

@@ -1,4 +1,4 @@
-/// Decides what to do with a running but unhealthy engine, for example after a flipped bit on its
+/// Decides what to do with an unhealthy engine, for example after a flipped bit on its
 /// disk. The engine is recreated and copies all data from the other engines, which must be healthy.
 ///
 /// The engine is stopped first, and then the others' health is checked again. So two members never

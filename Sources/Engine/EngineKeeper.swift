@@ -149,6 +149,7 @@ public final class EngineKeeper {
     /// exit.
     public func stop() {
         dialogue = nil
+        startedMs = 0
         guard child > 0 else { return }
         end(child) { isRunning == false }
         if child > 0 {
@@ -156,7 +157,6 @@ public final class EngineKeeper {
             unsafe waitpid(child, &status, 0)
             child = 0
         }
-        startedMs = 0
         _ = unsafe unlink(folder + "/engine.pid")
     }
 
@@ -233,13 +233,13 @@ public final class EngineKeeper {
     }
 
     private func look(_ areOthersHealthy: Bool, _ nowMs: UInt64) -> String? {
-        guard care.isStopped || isRunning else { return nil }
         let health = care.isStopped ? Health() : health()
         if health.isHealthy, let former = formerNames.last, (try? remove(nodeName: former)) != nil {
             formerNames.removeLast()
             writeNames()
         }
-        switch care.judge(health, areOthersHealthy: areOthersHealthy, at: nowMs) {
+        // If the last renewal has not helped, the data was not the cause.
+        switch care.judge(health, areOthersHealthy: areOthersHealthy && hasOneName, at: nowMs) {
         case .leave: return nil
         case .stop:
             stop()
@@ -328,17 +328,19 @@ public final class EngineKeeper {
     /// still rely on promises made under the old one. `tend` removes the old name.
     public func wipe(newName: String? = nil) {
         guard !isRunning else { return }
-        FileBytes.removeAll(below: folder)
-        guard let newName else { return }
+        guard let newName else { return FileBytes.removeAll(below: folder) }
+        // The name comes first: after a power cut the engine must not vote under the old one.
         formerNames.append(nodeName)
         settings.nodeName = newName
         makeFolders()
         writeNames()
+        FileBytes.removeAll(below: folder + "/streams")
     }
 
     private func writeNames() {
         let lines = ([nodeName] + formerNames).joined(separator: "\n")
         try? write(Array(lines.utf8), to: "names")
+        for path in [folder + "/names", folder] { FileBytes.sync(path) }
     }
 
     private func write(_ bytes: [UInt8], to name: String) throws(EngineFailure) {

@@ -102,6 +102,8 @@ public final class EngineLink {
     public private(set) var trouble: String?
 
     private let isShared: Bool
+    /// The last server's description of itself, as JSON.
+    private(set) var greeting: [UInt8] = []
 
     /// - Parameters:
     ///   - clusterID: letters, digits, `-` and `_`.
@@ -379,6 +381,7 @@ public final class EngineLink {
     }
 
     private func greet(_ info: [UInt8]) {
+        greeting = info
         let address = addresses[(nextAddress + addresses.count - 1) % addresses.count]
         let wantsTLS = address.isSecure || Self.wantsTLS(info)
         if wantsTLS, !socket!.secure(host: address.host) {

@@ -29,6 +29,13 @@ enum FileBytes {
         return unsafe rename(other, path) == 0 ? nil : errno
     }
 
+    static func sync(_ path: String) {
+        let fd = unsafe open(path, O_RDONLY | O_CLOEXEC)
+        guard fd >= 0 else { return }
+        fsync(fd)
+        close(fd)
+    }
+
     /// Removes a folder and all of its contents.
     static func removeAll(below path: String) {
         if let folder = unsafe opendir(path) {
@@ -46,6 +53,6 @@ enum FileBytes {
             }
             unsafe closedir(folder)
         }
-        _ = unsafe rmdir(path)
+        _ = unsafe remove(path)
     }
 }

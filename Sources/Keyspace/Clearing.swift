@@ -67,6 +67,9 @@ extension Keyspace {
 
     /// Drops the records that a clearing had not yet removed when its run ended. Logs nothing,
     /// because the files already record the clearing. `isMeant` selects the records that it covers.
+    ///
+    /// In a cluster they leave tombstones for the other nodes. These have the clearing's stamp, so
+    /// they spare the writes that were made while this node was away.
     public mutating func resumeClearing(
         _ table: TableNumber, upTo stamp: Stamp, _ isMeant: (Record) -> Bool
     ) {
@@ -77,7 +80,15 @@ extension Keyspace {
             guard record.stamp <= stamp, isMeant(record) else { continue }
             unsafe gone.append(index.find(index.hash(record), table, record.key))
         }
-        for ref in gone { letGo(ref, index.hash(records[ref])) }
+        for ref in gone {
+            let hash = index.hash(records[ref])
+            guard settings.origin > 0 else {
+                letGo(ref, hash)
+                continue
+            }
+            let version = min(records[ref].version + 1, Record.versionMax)
+            _ = bury(ref, hash, version: version, stamp: stamp, at: clock.last.milliseconds)
+        }
     }
 }
 

@@ -23,9 +23,22 @@ extension Keyspace {
         arrivals = Arrivals(most: min(believed + believed / 4, Arrivals.mostMax))
     }
 
+    /// Whether the records have reached the memory limit. Valid until `finishLoading`.
+    public var isFullFromLoading: Bool { !isLoading }
+
+    /// Takes all records out of their owners' quotas, before this keyspace is dropped.
+    public mutating func releaseQuota() {
+        guard let quota = settings.quota else { return }
+        arena.each { _, record in
+            if !record.isTombstone { quota.remove(record) }
+        }
+    }
+
     /// Call once all records are loaded.
     public mutating func finishLoading() {
         isRestoring = false
+        // Evictions have taken positions, but they are in no log. The new log begins at 0.
+        position = 0
         listArrivals()
     }
 

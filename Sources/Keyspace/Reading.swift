@@ -74,10 +74,13 @@ extension Keyspace {
     ///
     /// Between two steps anything may change. A record that is there during the whole walk is
     /// visited at least once; with its stamp, the caller can take the records in any order, as
-    /// often as they come, and play the log on top.
-    public func walk(_ cursor: inout UInt64, _ visit: (Record) -> Void) -> Bool {
+    /// often as they come, and play the log on top. `withCleared` includes the records that a
+    /// clearing has still to remove.
+    public func walk(_ cursor: inout UInt64, withCleared: Bool = false, _ visit: (Record) -> Void)
+        -> Bool
+    {
         let records = records
-        guard isClearing else { return index.walk(&cursor) { visit(records[$0]) } }
+        guard isClearing, !withCleared else { return index.walk(&cursor) { visit(records[$0]) } }
         let clearings = clearings
         return index.walk(&cursor) { ref in
             let record = records[ref]

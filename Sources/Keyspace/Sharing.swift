@@ -29,8 +29,11 @@ extension Keyspace {
     static let sharedTombstonesMax = 1 << 20
     static let sharedTombstoneLifeMs: Int64 = 7 * 24 * 3_600_000
 
-    /// A step of the clock: every later write has a greater stamp.
-    public mutating func step(at now: Int64) -> Stamp { clock.next(at: now) }
+    /// A step of the clock: every later write has a greater stamp. An unfinished clearing holds
+    /// the result back, because it can still leave tombstones with its own stamp.
+    public mutating func step(at now: Int64) -> Stamp {
+        clearings.first.map { Stamp(rawValue: $0.upTo.rawValue - 1) } ?? clock.next(at: now)
+    }
 
     /// Applies another node's version of a record, if it is newer. The memory limit does not refuse
     /// it, because the other node has acknowledged the write.

@@ -47,8 +47,11 @@ public struct Configuration: Sendable {
     // The cluster.
     /// A member to join.
     public var join: Address?
-    /// The path of `nats-server`; nil: the node searches for it.
+    /// The path of `nats-server`, or addresses with passwords; nil: the node searches for the program.
     public var engine: String?
+    public var isEngineOnCommandLine = false
+    public var consistency = ConsistencyChoice.eventual
+    public var memberHeartbeatMs = 0
     public var enginePort: Int?
     public var silenceMaxMs = 0
     /// nil: the node runs alone.
@@ -128,6 +131,14 @@ public struct Configuration: Sendable {
                 + "--max-value, \(ValueText.size(valueBytesMax)), so the longest value could not be "
                 + "read; raise the one or lower the other"
         }
+        if consistency == .strong, eviction == .lru {
+            return "--eviction: strong tables are never evicted; leave out --consistency strong, "
+                + "and make single tables strong"
+        }
+        if memberHeartbeatMs >= silenceMaxMs {
+            return
+                "--hf: members would count as dead between two heartbeats; lower it or raise --ttl"
+        }
         if let tokenKeys, tokenKeys.hasPrefix("https://"), tokenAudience == nil {
             return
                 "--token-keys: keys from a URL sign tokens for other services, too; name yours with "
@@ -191,6 +202,8 @@ public enum SignupChoice: String, Sendable, CaseIterable { case open, closed }
 /// Who may run scripts: the admin or, without an `ADMIN_PASSWORD`, clients on this machine that
 /// have not logged in; or everyone.
 public enum ScriptsChoice: String, Sendable, CaseIterable { case admin, everyone }
+
+public enum ConsistencyChoice: String, Sendable, CaseIterable { case eventual, strong }
 
 /// Who may read the records of a table.
 public enum ReadChoice: String, Sendable, CaseIterable {

@@ -50,6 +50,7 @@ public enum Invocation: Sendable {
                 break
             }
         }
+        configuration.isEngineOnCommandLine = given.contains { $0.option.name == "engine" }
         if let contradiction = configuration.contradiction() {
             throw OptionsError(contradiction)
         }

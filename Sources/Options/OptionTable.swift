@@ -140,9 +140,12 @@ extension Option {
     private static let cluster: [Option] = [
         Option(
             "engine", .cluster,
-            .text("PATH", "the path of nats-server", where: { !$0.isEmpty }) { $0.engine = $1 },
+            .text(
+                "PATH|URL", "the path of nats-server, or nats://HOST:PORT", where: { !$0.isEmpty }
+            ) { $0.engine = $1 },
             default: .automatic("nats-server beside the executable, in --dir or in PATH"),
-            doc: "The cluster's engine. A node that is alone has none."),
+            doc: "The cluster's engine. A node that is alone has none. Addresses, with commas "
+                + "between them, name servers that you run: docs/cluster.md."),
         Option(
             "engine-port", .cluster, .whole(1...65535) { $0.enginePort = $1 },
             default: .automatic("the node's port + 10000"),
@@ -151,6 +154,12 @@ extension Option {
             "ttl", .cluster, .duration(500...60_000) { $0.silenceMaxMs = $1 },
             default: .value("1500ms"),
             doc: "A member without a message for so long is taken for dead."),
+        Option(
+            "hf", .cluster, .duration(100...1000) { $0.memberHeartbeatMs = $1 },
+            default: .value("300ms"), doc: "The time between a member's heartbeats."),
+        Option(
+            "consistency", .cluster, .choice { $0.consistency = $1 }, default: .value("eventual"),
+            doc: "For private spaces, and for tables without a setting of their own."),
     ]
 
     private static let tls: [Option] = [
@@ -331,10 +340,8 @@ extension Option {
         upcoming("ftp", "HOST:PORT", "A listener for FTP."),
         upcoming("ftp-passive", "LO-HI", "The ports of FTP's passive mode."),
         upcoming("ftp-address", "HOST", "The address FTP's passive mode tells clients."),
-        upcoming("consistency", "eventual|strong", "The default of tables without their own."),
         upcoming("election-ms", "LO-HI", "The span of Raft election timeouts."),
         upcoming("replicas", "N|auto", "The copies of each record in a cluster."),
-        upcoming("hf", "MS", "The time between gossip heartbeats."),
     ]
 
     private static func upcoming(

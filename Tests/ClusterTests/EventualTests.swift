@@ -1,7 +1,19 @@
 import Cluster
 import Glibc
+import Keyspace
 import Simulation
 import Testing
+
+private struct NoRecords: Records {
+    func merge(_ entry: Entry) {}
+    func commit(_ entry: Entry) {}
+    func keep(_ cursor: Cluster.Cursor, of origin: Origin) {}
+    func dropCursor(of origin: Origin) {}
+    func keepRelay(_ isOwed: Bool) {}
+    func keepJoined(complete: Stamp) {}
+    func keepStored(_ mark: Mark, sequence: UInt64) {}
+    func dropTombstones(upTo stamp: Stamp) {}
+}
 
 @Suite("Eventual tables on several nodes") struct EventualTests {
     /// Seeds are quick, also unoptimised; `cluster-soak` runs millions.
@@ -13,6 +25,19 @@ import Testing
         // The storm is one.
         #expect(counts.writes > 5000 && counts.crashes > 300)
         #expect(counts.wipes > 50 && counts.copies > 100 && counts.lost > 50)
+    }
+
+    @Test func `a node is ready although a dead member has changes that it missed`() {
+        var records = NoRecords()
+        var writer = Replica(1, epoch: 1, members: [1, 2], from: .init())
+        var late = Replica(2, epoch: 1, members: [1, 2], from: .init())
+        writer.write(Entry(key: [1], value: [1], stamp: Stamp(rawValue: 257)), &records)
+        _ = writer.tick(at: 1000, &records)
+        for case .publish(let heartbeat) in writer.tick(at: 2000, &records) {
+            late.receiveLive(heartbeat, &records)
+        }
+        #expect(!late.isCaughtUp(with: [1]))
+        #expect(late.isCaughtUp(with: []))
     }
 
     @Test func `a late piece of a copy does not bring a deleted record back`() throws {

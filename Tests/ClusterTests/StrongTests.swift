@@ -3,6 +3,23 @@ import Simulation
 import Testing
 
 @Suite("Strong tables on several nodes") struct StrongTests {
+    private struct NoRecords: GroupRecords {
+        let sequence: UInt64 = 0
+        func apply(_ proposal: Proposal, sequence: UInt64) {}
+        func replace(with copy: GroupCopy) {}
+    }
+
+    @Test func `a clean stop of a member does not hold up a write for a second`() {
+        var group = StrongGroup<Int, Int>(1, epoch: 1)
+        func appends(at now: Int64) -> Int {
+            group.tick(at: now, NoRecords()) { .init(entries: [], answers: $0) }.count
+        }
+        group.submit(7, ticket: 1)
+        #expect([0, 50].map(appends) == [1, 0])
+        group.expectHandover(at: 50)
+        #expect([100, 150, 2000, 2050].map(appends) == [1, 1, 1, 0])
+    }
+
     @Test func `are linearizable in any storm, and lose nothing that was acknowledged`() throws {
         var counts = StrongTrial.Counts()
         for seed in 0..<EventualTests.seeds { counts.add(try StrongTrial.run(seed: seed)) }

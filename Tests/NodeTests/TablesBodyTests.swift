@@ -252,7 +252,7 @@ import Wire
         let shown = withExact(bytes("t")) { name in
             written {
                 TableSettingsBody.write(
-                    name, rules: TableRules(), consistency: .inherited, inherited: .strong,
+                    name, rules: TableRules(), consistency: .strong,
                     into: &$0)
             }
         }

@@ -31,7 +31,6 @@ private let doors: [String: [String]] = [
     "store.contentTypes": ["Cluster", "Durability", "Tables"],
     "store.ownSpaceKeys": ["Durability", "Operations"],
     "store.keeper": ["Cluster", "Durability"],
-    "store.loadedPosition": ["Durability", "Operations", "RDB"],
     // One side of a shard's records is other nodes.
     "store.peers": ["Cluster", "Durability", "Operations"],
     "store.logMark": ["RESP"], "store.heldTables": ["Streams"],

@@ -17,13 +17,20 @@ struct ClusterDoor {
     private let bound: SocketAddress
     private let directory: String
     private let log: Log
+    private let engine: EngineSource
     /// Kept from the join, because deriving them is slow.
     private var keys: ClusterKeys?
 
     init(
         _ configuration: Configuration, nodeID: String, bound: SocketAddress, directory: String,
         log: Log
-    ) {
+    ) throws(SystemError) {
+        do throws(EngineFailure) {
+            engine = try EngineSource(
+                configuration.engine, isCommandLine: configuration.isEngineOnCommandLine)
+        } catch {
+            throw SystemError("--engine", EINVAL, hint: "\(error)")
+        }
         self.configuration = configuration
         self.nodeID = nodeID
         self.bound = bound
@@ -50,6 +57,11 @@ struct ClusterDoor {
                 throw SystemError(
                     "JWT_SECRET", EINVAL, hint: "the cluster has another one: leave it out here")
             }
+            if let (rule, _) = zip(known.rules, lastingRules).first(where: { $0 != $1 }) {
+                throw SystemError(
+                    "open \(directory)", EINVAL,
+                    hint: "the cluster runs with \(rule): start this node likewise")
+            }
             return known
         }
         guard let member = configuration.join else { return nil }
@@ -62,7 +74,7 @@ struct ClusterDoor {
                     + "and import them afterwards")
         }
         do throws(EngineFailure) {
-            _ = try EngineBinary.find(configuration.engine, directory: directory)
+            try engine.check(directory: directory)
         } catch {
             throw SystemError("join \(member)", ENOENT, hint: "\(error)")
         }
@@ -89,8 +101,9 @@ struct ClusterDoor {
             address: me?.address ?? address(host),
             engineListen: Self.text(Self.host(of: bound), enginePort),
             engineAddress: me?.engineAddress ?? Self.text(host, enginePort),
-            enginePath: configuration.engine, signingKey: signingKey, rules: rules,
-            silenceMaxMs: Int64(configuration.silenceMaxMs))
+            engine: engine, signingKey: signingKey, rules: rules,
+            silenceMaxMs: Int64(configuration.silenceMaxMs),
+            heartbeatMs: Int64(configuration.memberHeartbeatMs))
         exchange.allow { [log, keys] in
             let keys = keys ?? ClusterKeys(secret: secret.exposed)
             ClusterThread(settings, keys, exchange, cluster, log).run()
@@ -98,7 +111,15 @@ struct ClusterDoor {
         if cluster != nil { _ = exchange.start() }
     }
 
-    /// The access control options. A member with weaker options would let clients bypass them.
+    /// The options that cannot change while a cluster exists.
+    private var lastingRules: [String] {
+        let engines =
+            if case .shared = engine { "--engine nats://…" } else { "an engine beside each node" }
+        return ["--consistency \(configuration.consistency.rawValue)", engines]
+    }
+
+    /// The lasting options, then those of access control. A member with weaker ones would let clients
+    /// bypass them.
     private var rules: [String] {
         let options: [(name: String, value: String?)] = [
             ("table-read", configuration.tableRead.rawValue),
@@ -108,7 +129,8 @@ struct ClusterDoor {
             ("token-issuer", configuration.tokenIssuer),
             ("token-audience", configuration.tokenAudience),
         ]
-        return options.map { name, value in value.map { "--\(name) \($0)" } ?? "no --\(name)" }
+        return lastingRules
+            + options.map { name, value in value.map { "--\(name) \($0)" } ?? "no --\(name)" }
     }
 
     // MARK: Addresses

@@ -231,6 +231,7 @@ struct ClusterView: Sendable {
     /// The reason why the node has not caught up yet.
     var waitsFor: StaticString = ""
     var hasEngine = false
+    var engine = EngineWatch()
     /// Own changes that the engine has not stored yet.
     var unstored = 0
     var appends = AppendFigures()

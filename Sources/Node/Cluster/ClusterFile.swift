@@ -40,6 +40,8 @@ struct ClusterFile: Equatable {
     var agreedStamp = Stamp(rawValue: 0)
     /// Members were removed by force, and this node may still lack records of the other survivors.
     var isRegrouping = false
+    /// The options that the members shared when this node joined.
+    var rules: [String] = []
 
     // MARK: Starting again
 
@@ -85,6 +87,8 @@ struct ClusterFile: Equatable {
         packer.put(agreedSequence)
         packer.put(agreedStamp)
         packer.put(isRegrouping)
+        packer.put(UInt32(rules.count))
+        for rule in rules { packer.put(rule) }
         return Self.signature + packer.bytes
     }
 
@@ -119,6 +123,7 @@ struct ClusterFile: Equatable {
             agreedStamp = from.takeStamp()
             isRegrouping = from.takeFlag()
         }
+        if from.left > 0 { rules = (0..<from.takeCount(bytesMin: 4)).map { _ in from.takeText() } }
         guard from.isWhole, from.left == 0, origin > 0 else { return nil }
     }
 

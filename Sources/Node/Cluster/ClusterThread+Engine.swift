@@ -105,6 +105,26 @@ extension ClusterThread {
         }
     }
 
+    /// Longer than an election, during which the engine may answer no reads.
+    private static let gapPatienceMs: Int64 = 10_000
+
+    /// Called once a second: asks for changes that this node has missed. Engines without a majority may
+    /// not deliver them, so a gap that stays is closed by a copy.
+    func closeGaps(_ gaps: [Origin: Mark]) {
+        oldGaps = oldGaps.filter { gaps[$0.key] == $0.value.mark }
+        for (origin, mark) in gaps {
+            send(.resend(after: mark), to: origin)
+            if let gap = oldGaps[origin], !isCrowded, copying == nil, alive.contains(origin) {
+                guard nowMs - gap.sinceMs >= Self.gapPatienceMs else { continue }
+                log.warn(
+                    "missed changes come by a copy",
+                    ("addr", ledger.next.membership[origin]?.address ?? ""))
+                askCopy(of: origin)
+            }
+            oldGaps[origin] = (mark, nowMs)
+        }
+    }
+
     private func readChain(of origin: Origin, after sequence: UInt64) {
         link?.read("e.\(origin)", after: sequence, ticket: ticket(for: .chain(origin)))
     }

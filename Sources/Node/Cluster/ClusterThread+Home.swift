@@ -15,7 +15,7 @@ struct ReceiptWait: Sendable {
 /// The thread's side of the home and of receipts: notes between members, and barriers for the shards.
 extension ClusterThread {
     /// How long a node that has received no messages assumes that all members are alive.
-    private static let doubtMs: Int64 = 10_000
+    static let doubtMs: Int64 = 10_000
     private static let checkEveryMs: Int64 = 100
 
     // MARK: Who is alive
@@ -67,7 +67,9 @@ extension ClusterThread {
             guard let mark = replica?.marks[sender], mark >= wanted else { return }
             setBarrier(.merged) { $0.send(.receipt(mark), to: sender) }
         case .receipt(let mark): receipts[sender] = max(mark, receipts[sender] ?? mark)
-        case .farewell: members.add(sender, at: 0)
+        case .farewell:
+            members.add(sender, at: 0)
+            strong.group.expectHandover(at: nowMs)
         case .resend(let mark): carryOut(replica?.resend(after: mark) ?? [])
         case .claimTurn(let since): strong.turns.claimed(by: sender, since: since, at: nowMs)
         case .synced(let sequence): strong.synced[sender] = sequence
@@ -100,9 +102,10 @@ extension ClusterThread {
 
     /// A node that was removed from its cluster is its own home, and has no majority.
     func tendHome() {
+        let living = living
         let outlook = Home.Outlook(
             living: replica == nil ? [] : living, marks: replica?.marks ?? [:],
-            isCaughtUp: replica?.isCaughtUp ?? true)
+            isCaughtUp: replica?.isCaughtUp(with: living) ?? true)
         for output in home.tick(at: nowMs, outlook) {
             switch output {
             case .send(let note, let origin): send(note, to: origin)

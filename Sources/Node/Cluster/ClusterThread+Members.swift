@@ -35,6 +35,13 @@ extension ClusterThread {
             return exchange.send(
                 .answer(ticket: ticket, status: 200, body: JoinMessages.body(answer)), to: shard)
         }
+        if let nonce = keys.open(sealed, for: "engine health") {
+            let answer = keys.seal(
+                [Batch.format, watch.isHealthy && isConnected ? 1 : 0],
+                for: JoinMessages.purpose("health \(ledger.next.clusterID)", nonce))
+            return exchange.send(
+                .answer(ticket: ticket, status: 200, body: JoinMessages.body(answer)), to: shard)
+        }
         guard let text = keys.open(sealed, for: "join request"),
             var request = JoinRequest(packed: text),
             let place = hellos.firstIndex(where: { $0.nonce == request.nonce })
@@ -87,7 +94,7 @@ extension ClusterThread {
     /// The first join makes a cluster of two nodes, and nobody has to agree to it.
     private func found(with request: JoinRequest) {
         do throws(EngineFailure) {
-            _ = try EngineBinary.find(settings.enginePath, directory: settings.directory)
+            try settings.engine.check(directory: settings.directory)
         } catch {
             return answer(request, .refused("\(settings.address) cannot: \(error)"))
         }
@@ -97,6 +104,7 @@ extension ClusterThread {
         var file = ClusterFile()
         file.clusterID = Randomness.identifier().text
         file.signingKey = settings.signingKey
+        file.rules = settings.rules
         let me = file.membership.add(
             Membership.Member(
                 origin: 0, nodeID: settings.nodeID, address: settings.address,
@@ -128,7 +136,7 @@ extension ClusterThread {
             "s.members", after: ledger.next.membersSequence, ticket: ticket(for: .members))
     }
 
-    private func append(_ membership: Membership, for request: JoinRequest?) {
+    func append(_ membership: Membership, for request: JoinRequest?) {
         link?.append(
             "s.members", membership.packed, expecting: ledger.next.membersSequence,
             ticket: ticket(for: .membership(membership, request)))
@@ -263,10 +271,11 @@ extension ClusterThread {
                         } ?? 0))
         }
         // Wait for a message from every member. After a timeout, silent members count as dead.
+        // On a busy machine each slow turn renews the doubt, so the wait has a limit of its own.
         let hasHeardAll =
             alive.count + 1 >= ledger.next.membership.members.count
-            || nowMs >= doubtUntilMs
-        if catchUp == .receiving, !isClosed, replica.isCaughtUp, hasHeardAll {
+            || nowMs >= min(doubtUntilMs, startedMs + 2 * Self.doubtMs)
+        if catchUp == .receiving, !isClosed, replica.isCaughtUp(with: alive), hasHeardAll {
             catchUp = .merging
             setBarrier(.merged) { ($0.catchUp, $0.viewDueMs) = (.done, 0) }
         }
@@ -274,6 +283,7 @@ extension ClusterThread {
         view.waitsFor =
             isClosed ? "the first copy of all records" : "changes of the other members"
         view.hasEngine = isConnected
+        view.engine = watch
         view.unstored = replica.outbox.count
         view.merged = ledger.mergedCount
         view.appends = appends

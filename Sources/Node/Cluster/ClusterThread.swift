@@ -14,13 +14,13 @@ struct ClusterSettings: Sendable {
     /// The engine's listen address and its advertised address.
     var engineListen: String
     var engineAddress: String
-    /// `--engine`.
-    var enginePath: String?
+    var engine: EngineSource
     var signingKey: [UInt8]
     /// The options that a joining node must have, too.
     var rules: [String]
     /// A member that is silent for this long is considered dead.
     var silenceMaxMs: Int64 = 1500
+    var heartbeatMs: Int64
 }
 
 /// The extra thread of a cluster node. It owns the replica, the engine and the engine link.
@@ -88,6 +88,7 @@ final class ClusterThread {
     // Walks and copies.
     var walks: [UInt64: Walking] = [:]
     var copying: Copying?
+    var oldGaps: [Origin: (mark: Mark, sinceMs: Int64)] = [:]
     var inbox = ""
 
     // The home, and receipts.
@@ -118,7 +119,8 @@ final class ClusterThread {
     var tendDueMs: Int64 = 0
     var viewDueMs: Int64 = 0
     var leader = ""
-    private var leaderDueMs: Int64 = 0
+    var watch = EngineWatch()
+    let survey = EngineSurvey()
     private var tidyDueMs: Int64 = 0
     var alive: Set<Origin> = []
     var heard: [Origin: (atMs: Int64, complete: Stamp)] = [:]
@@ -224,6 +226,7 @@ final class ClusterThread {
         let found = file.recovered
         replica = Replica(
             file.origin, epoch: file.epoch, members: file.membership.origins, from: found)
+        replica?.heartbeatMs = settings.heartbeatMs
         covered = nil
         syncing = nil
         isRepeatDue = found.repeats
@@ -247,19 +250,8 @@ final class ClusterThread {
 
     func startEngine() {
         do throws(EngineFailure) {
-            let binary = try EngineBinary.find(settings.enginePath, directory: settings.directory)
             let file = ledger.next
-            guard let me = file.membership[file.origin] else {
-                throw EngineFailure("this node was removed from its cluster")
-            }
-            let keeper = EngineKeeper(
-                EngineKeeper.Settings(
-                    binary: binary, directory: settings.directory, nodeName: me.engineName,
-                    clusterID: file.clusterID, keys: keys, listen: settings.engineListen,
-                    advertise: settings.engineAddress, routes: routes))
-            try keeper.start()
-            self.keeper = keeper
-            let link = EngineLink([keeper.address], clusterID: file.clusterID)
+            let link = try makeLink(file)
             link.subscribe("l.*")
             link.subscribe("c.*")
             link.subscribe("n.\(file.origin)")
@@ -269,6 +261,26 @@ final class ClusterThread {
             self.link = link
         } catch {
             log.error("engine", ("error", error.what), ("hint", error.hint))
+        }
+    }
+
+    private func makeLink(_ file: ClusterFile) throws(EngineFailure) -> EngineLink {
+        guard let me = file.membership[file.origin] else {
+            throw EngineFailure("this node was removed from its cluster")
+        }
+        switch settings.engine {
+        case .shared(let addresses):
+            return EngineLink(addresses, clusterID: file.clusterID, isShared: true)
+        case .own(let path):
+            let binary = try EngineBinary.find(path, directory: settings.directory)
+            let keeper = EngineKeeper(
+                EngineKeeper.Settings(
+                    binary: binary, directory: settings.directory, nodeName: me.engineName,
+                    clusterID: file.clusterID, keys: keys, listen: settings.engineListen,
+                    advertise: settings.engineAddress, routes: routes))
+            try keeper.start()
+            self.keeper = keeper
+            return EngineLink([keeper.address], clusterID: file.clusterID)
         }
     }
 
@@ -321,23 +333,19 @@ final class ClusterThread {
         tendInquiries()
         if nowMs >= tendDueMs {
             tendDueMs = nowMs + 1000
-            if let line = keeper?.tend(areOthersHealthy: false) {
-                log.warn("engine", ("event", line))
-            }
-            if let keeper, let link { link.use([keeper.address]) }
-            findLeader()
+            tendEngine()
             removeEngines()
             forgetMembers()
             if isConnected, let replica {
                 // A node that was cut off has missed the live messages about members.
                 readMembers()
                 maintainStrong()
-                for (origin, mark) in replica.gaps { send(.resend(after: mark), to: origin) }
+                closeGaps(replica.gaps)
                 for origin in others where !members.isAlive(origin, at: nowMs) {
                     carryOut(replica.readOn(origin))
                 }
             }
-            if isConnected, !leader.isEmpty, leader == keeper?.nodeName, nowMs >= tidyDueMs {
+            if isConnected, isLeader, nowMs >= tidyDueMs {
                 tidyDueMs = nowMs + Self.tidyEveryMs
                 link?.tidy(ticket: ticket(for: .tidying))
             }
@@ -346,17 +354,6 @@ final class ClusterThread {
             viewDueMs = nowMs + 100
             publishView()
         }
-    }
-
-    private func findLeader() {
-        guard isConnected, nowMs >= leaderDueMs, let keeper else { return }
-        leaderDueMs = nowMs + 3000
-        let name = keeper.health().leader
-        guard name != leader else { return }
-        leader = name
-        tidyDueMs = nowMs + Self.tidyEveryMs
-        let member = ledger.next.membership.members.first { $0.engineName == name }
-        log.info("leader", ("addr", member?.address ?? "none"))
     }
 
     /// Hands the shards what they have to merge.

@@ -27,7 +27,8 @@ struct Joining {
         while Clock.monotonicMs() < endMs {
             let reason: String
             switch ask(describe) {
-            case .joined(let file):
+            case .joined(var file):
+                file.rules = rules
                 try file.write(directory)
                 return file
             case .refused(let text): throw SystemError("join \(member)", EACCES, hint: text)
@@ -57,6 +58,17 @@ struct Joining {
             let answer = JoinAnswer(packed: text)
         else { return .refused("the member speaks another version: update one of the two") }
         return answer
+    }
+
+    /// A question among members, which is sealed and sent like the handshake.
+    func hasHealthyEngine(clusterID: String) -> Bool {
+        let nonce = Randomness.bytes(JoinMessages.nonceBytes)
+        let question = JoinMessages.body(keys.seal(nonce, for: "engine health"))
+        guard case .success(let reply, _) = post(question),
+            let sealed = JoinMessages.sealed(in: reply)
+        else { return false }
+        return keys.open(sealed, for: JoinMessages.purpose("health \(clusterID)", nonce))
+            == [Batch.format, 1]
     }
 
     // MARK: HTTP

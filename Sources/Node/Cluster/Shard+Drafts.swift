@@ -17,18 +17,7 @@ extension Shard {
 
     /// Whether the cluster has to agree on the reads and writes of a table.
     mutating func isStrong(_ table: TableNumber) -> Bool {
-        guard isInCluster else { return false }
-        if Int(table) >= store.tables.count { store.registry.update(&store.tables) }
-        return store.tables[table].consistency == .strong
-    }
-
-    /// Called when the settings of tables have changed.
-    @inline(never)
-    mutating func keepStrongTables() {
-        guard settings.evicts else { return }
-        for table in 0..<TableNumber(store.tables.count) {
-            store.keyspace.keep(table, store.tables[table].consistency == .strong)
-        }
+        isInCluster && consistency(of: table) == .strong
     }
 
     // MARK: Waiting

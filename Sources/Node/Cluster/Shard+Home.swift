@@ -45,8 +45,8 @@ struct HomeGate {
     var barriers: [(number: UInt64, condition: Condition)] = []
     var receiptSteps: [UInt64: (inout Shard, Receipts) -> Void] = [:]
     var inquirySteps: [UInt64: (inout Shard, Int?) -> Void] = [:]
-    /// The token that each waiting connection has sent.
-    var tokens: [UInt32: UInt64] = [:]
+    /// For each connection that awaits another node's write, the number of its wait.
+    var suspended: [UInt32: UInt64] = [:]
     var lastWait: UInt64 = 0
 }
 

@@ -32,39 +32,78 @@ extension Shard {
         HTTPReplyHead.field("X-Needletail-Token", decimal: stamp, into: &writer)
     }
 
-    /// Whether the request whose head is parsed has to wait for the write that its token names, or was
-    /// refused.
+    /// Whether the request whose head is parsed has to wait for a write of another node, or was refused.
     @inline(never)
     mutating func awaitsWrite(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
-        guard let field = unsafe http.head.pointee.range(.xNeedletailToken),
-            line.flags.remove(.hasWrite) == nil
-        else { return false }
+        let field = unsafe http.head.pointee.range(.xNeedletailToken)
+        let needsTable = unsafe listsUnknownTable(raw)
+        guard line.flags.remove(.hasWrite) == nil, field != nil || needsTable else { return false }
         let isHead = unsafe http.head.pointee.method == .head
-        let text = unsafe String(decoding: raw[Int(field.start)..<Int(field.end)], as: UTF8.self)
-        guard let stamp = UInt64(text) else {
+        let stamp = field.flatMap {
+            UInt64(unsafe String(decoding: raw[Int($0.start)..<Int($0.end)], as: UTF8.self))
+        }
+        if field != nil, stamp == nil {
             refuse(
                 line, .badRequest, "X-Needletail-Token takes the value from the reply to a write",
                 toHead: isHead)
             return true
         }
-        line.flags.insert(.awaitsWrite)
-        let index = line.number
-        store.peers.gate.tokens[index] = stamp
+        let resume = suspend(line, isHead: isHead)
+        let proceed = { (shard: inout Shard) in
+            guard needsTable else { return resume(&shard, nil) }
+            let isWaiting = shard.afterAgreement { resume(&$0, $1 ? nil : Self.noMajority) }
+            if !isWaiting { resume(&shard, Self.noMajority) }
+        }
+        guard let stamp else {
+            proceed(&self)
+            return true
+        }
         inquire(.writes(upTo: Stamp(rawValue: stamp))) { shard, result in
+            if result != nil { return proceed(&shard) }
+            resume(
+                &shard,
+                "This node cannot confirm that it has the write that X-Needletail-Token names")
+        }
+        return true
+    }
+
+    /// Whether the head begins a strong read of many keys in a table that this node does not know.
+    /// A write on another node may just have made the table.
+    private mutating func listsUnknownTable(_ raw: UnsafeRawBufferPointer) -> Bool {
+        let field = unsafe http.head.pointee.range(.xConsistency)
+        guard field != nil || settings.isStrongByDefault, !isLoading else { return false }
+        let wanted = field.flatMap {
+            unsafe Request.consistency(.init(rebasing: raw[Int($0.start)..<Int($0.end)]))
+        }
+        let path = unsafe http.head.pointee.path
+        let parts = unsafe Array(raw[Int(path.start)..<Int(path.end)]).split(
+            separator: UInt8(ascii: "/"))
+        guard needsAgreement(nil, wanted ?? .inherited, isRead: true), let last = parts.last,
+            parts.count <= 2, last.elementsEqual("keys".utf8) || last.elementsEqual("store".utf8)
+        else { return false }
+        let name = parts.count == 2 ? parts[0] : ArraySlice("\(TableName.defaultName)".utf8)
+        return unsafe name.withUnsafeBytes { unsafe table($0, adding: false) } == nil
+    }
+
+    /// Leaves a request in the input. The returned step takes it again, or refuses it with a reason.
+    private mutating func suspend(
+        _ line: Line, isHead: Bool
+    ) -> (inout Shard, StaticString?) -> Void {
+        line.flags.insert(.awaitsWrite)
+        store.peers.gate.lastWait += 1
+        let (index, wait) = (line.number, store.peers.gate.lastWait)
+        store.peers.gate.suspended[index] = wait
+        return { shard, refusal in
             // Another connection may have the slot by now.
-            guard shard.store.peers.gate.tokens[index] == stamp else { return }
-            shard.store.peers.gate.tokens[index] = nil
+            guard shard.store.peers.gate.suspended[index] == wait else { return }
+            shard.store.peers.gate.suspended[index] = nil
             let line = shard.transport.line(index)
             guard line.flags.remove(.awaitsWrite) != nil, line.state == .open else { return }
             line.flags.insert(.hasWrite)
             shard.makeRunnable(line)
-            guard result == nil else { return }
-            shard.refuse(
-                line, .serviceUnavailable,
-                "This node cannot confirm that it has the write that X-Needletail-Token names",
-                toHead: isHead)
+            guard let refusal else { return }
+            shard.refuse(line, .serviceUnavailable, ErrorText(refusal), toHead: isHead)
         }
-        return true
     }
 
     /// Tells another member how many subscribers a key has here. Every shard is asked, and the key's

@@ -36,6 +36,13 @@ extension Shard {
             ))
     }
 
+    mutating func publishEverywhere(_ one: DraftedMessage) {
+        store.peers.exchange.sendAll(
+            .published(channel: one.channel, message: one.text, isSharded: one.isSharded))
+        store.peers.exchange.send(
+            .published(channel: one.channel, message: one.text, isSharded: one.isSharded))
+    }
+
     /// All members; empty: the node is alone.
     var clusterNodes: [ClusterView.Node] {
         mutating get { store.peers.exchange.view.withLock { $0?.nodes ?? [] } }

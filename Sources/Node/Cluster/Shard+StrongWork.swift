@@ -4,12 +4,15 @@ import Wire
 
 /// Strong requests of HTTP and WebSocket, and the change of a table's consistency.
 extension Shard {
-    /// A request may raise the consistency of its table. Only a read may lower it.
+    /// A request may raise the consistency of its table. Only a read may lower it. nil stands for
+    /// a table that this node does not know.
     mutating func needsAgreement(
-        _ table: TableNumber, _ wanted: TableConsistency, isRead: Bool
+        _ table: TableNumber?, _ wanted: TableConsistency, isRead: Bool
     ) -> Bool {
         if wanted == .strong { return isInCluster }
-        return isStrong(table) && !(isRead && wanted == .eventual)
+        if isRead, wanted == .eventual { return false }
+        guard let table else { return isInCluster && settings.isStrongByDefault }
+        return isStrong(table)
     }
 
     @inline(never)

@@ -71,7 +71,16 @@ struct Loading {
                 "torn end cut", ("file", cut.file), ("offset", cut.offset),
                 ("bytes", cut.bytes))
         }
-        let loaders = unsafe try read(recovery, verdicts)
+        var loaders = unsafe try read(recovery, verdicts)
+        // Only a whole reading shows which tables are strong. The second one spares them.
+        if unsafe loaders.contains(where: { unsafe $0.pointee.mayHaveEvictedStrong() }) {
+            while let loader = unsafe loaders.popLast() {
+                unsafe loader.pointee.keyspace.releaseQuota()
+                unsafe loader.deinitialize(count: 1)
+                unsafe loader.deallocate()
+            }
+            unsafe loaders = try read(recovery, verdicts)
+        }
         let stamp = max(stampMin, verdicts.joined().map(\.stampMax).max() ?? stampMin)
         var accounts: [Account] = []
         var records: UInt64 = 0
@@ -304,6 +313,7 @@ struct Loading {
     private(set) var keyEvents: KeyEventClasses?
     private(set) var libraries: [[UInt8]] = []
     private(set) var failure: LoadFailure?
+    private var hasEvicted = false
 
     /// The table and the owner of the previous record. The next record often has the same ones.
     private var lastTable = ReservedTable.accounts
@@ -321,8 +331,15 @@ struct Loading {
         self.owners = owners
         self.contentTypes = contentTypes
         self.credentials = credentials
-        registry.update(&tables)
+        for table in strongTables() { self.keyspace.keep(table, true) }
     }
+
+    private mutating func strongTables() -> [TableNumber] {
+        registry.update(&tables)
+        return (0..<TableNumber(tables.count)).filter { tables[$0].consistency == .strong }
+    }
+
+    mutating func mayHaveEvictedStrong() -> Bool { hasEvicted && !strongTables().isEmpty }
 
     mutating func take(_ record: borrowing LogRecord, at nowMs: Int64) {
         guard failure == nil, let key = key(of: record) else { return }
@@ -396,6 +413,7 @@ struct Loading {
 
     /// All records are loaded: applies the contents of the node's own tables.
     mutating func finish(at nowMs: Int64) {
+        hasEvicted = keyspace.evicts && keyspace.isFullFromLoading
         keyspace.finishLoading()
         unsafe forEach(ReservedTable.accounts, at: nowMs) { loader, _, value in
             guard let account = unsafe Account(encoded: value.bytes) else {

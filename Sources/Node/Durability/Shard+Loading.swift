@@ -19,11 +19,10 @@ extension Shard {
         let loaded = unsafe place.move()
         unsafe place.deallocate()
         store.keyspace = loaded.keyspace
-        store.loadedPosition = store.keyspace.position
         if let desk = unsafe accounts.desk {
             for account in loaded.accounts { unsafe desk.pointee.adopt(account) }
         }
-        store.commitPoint.waitsForDisk = store.durability.policy == .always
+        if store.durability.policy == .always { store.commitPoint.waitForDisk(until: .max) }
         // Everything that was read is durable: it was synced before this run began.
         store.commitPoint.synced(0, store.keyspace.clock.last)
         let kept = UnsafeMutablePointer<LogKeeper>.allocate(capacity: 1)
@@ -33,7 +32,7 @@ extension Shard {
                 workers: store.durability.workers, waker: state.pointee.wakers[number]))
         unsafe store.keeper = unsafe kept
         store.registry.update(&store.tables)
-        keepStrongTables()
+        noteStrongTables()
         for table in ReservedTable.count..<TableNumber(store.tables.count)
         where store.tables[table].space != .shared {
             store.ownSpaceKeys += store.keyspace.count(of: table)

@@ -186,7 +186,9 @@ extension Shard {
         let owners = store.owners
         let types = store.contentTypes
         let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        let isMore = store.keyspace.walk(&cursor) { record in
+        // After a restart, other nodes must learn which keys an unfinished clearing has deleted.
+        let withCleared = isInCluster
+        let isMore = store.keyspace.walk(&cursor, withCleared: withCleared) { record in
             // Another shard may have made the table since.
             if Int(record.table) >= store.tables.count { store.registry.update(&store.tables) }
             let info = store.tables[record.table]

@@ -3,7 +3,8 @@ import Wire
 
 /// Errors that several routes and protocols share. Each says what is wrong and what helps.
 extension ErrorText {
-    static var noSuchTable: ErrorText {
+    static var noSuchTable: ErrorText { ErrorText(noSuchTableSentence) }
+    static var noSuchTableSentence: StaticString {
         "There is no such table: store its first record to create it, as in PUT /TABLE/key/KEY"
     }
     static var tooManyTables: ErrorText {

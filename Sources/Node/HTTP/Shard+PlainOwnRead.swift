@@ -26,7 +26,8 @@ extension Shard {
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
         guard line.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS]),
-            !acceptsNoMoreRequests, !isLoading, !hasLocks
+            !acceptsNoMoreRequests, !isLoading, !hasLocks,
+            !(isInCluster && settings.isStrongByDefault)
         else { return 0 }
         let reads = unsafe http.aheadReads
         let asked = unsafe parseOwnReads(line, bytes, count: count)

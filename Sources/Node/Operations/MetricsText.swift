@@ -87,6 +87,15 @@ struct MetricsText {
             "needletail_cluster_engine_connected", "1 while the node reaches its engine.",
             cluster.hasEngine ? 1 : 0)
         gauge(
+            "needletail_cluster_engine_healthy", "1 while the engine has a leader and is current.",
+            cluster.engine.isHealthy ? 1 : 0)
+        gauge(
+            "needletail_cluster_engine_memory_bytes", "Resident memory of this node's engine.",
+            UInt64(cluster.engine.memoryBytes))
+        counter(
+            "needletail_cluster_elections", "Times that this node has found a leader.",
+            cluster.engine.leaderChanges)
+        gauge(
             "needletail_cluster_pending_changes", "Changes that the engine has not stored yet.",
             UInt64(cluster.unstored))
         gauge(

@@ -132,7 +132,7 @@ extension Shard {
         figures.tally.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
         figures.tally.keyspaceBytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
         noteMemoryRoom()
-        figures.tally.changes = store.keyspace.position &- store.loadedPosition
+        figures.tally.changes = store.keyspace.position
         figures.tally.tombstones = UInt64(truncatingIfNeeded: store.keyspace.tombstoneEntries)
         figures.shown.publish(&figures.tally)
     }

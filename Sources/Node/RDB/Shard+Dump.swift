@@ -95,7 +95,7 @@ extension Shard {
                 DumpRowsJob.make(store.durability.dumpInboxes[self.number]))
         }
         dumper.begin(
-            counts, leftOut: leftOut, changes: store.keyspace.position &- store.loadedPosition)
+            counts, leftOut: leftOut, changes: store.keyspace.position)
     }
 
     /// Copies the next records of the current database. After its last record, the next database

@@ -14,7 +14,7 @@ extension Shard {
     }
 
     static var notOnStrongTables: StaticString {
-        "ERR strong tables do not support this: scripts, blocking, flushing, patterns of SORT and moves between databases need eventual tables"
+        "ERR strong tables do not support this: blocking, flushing, patterns of SORT and moves between databases need eventual tables"
     }
 
     mutating func strongUse(
@@ -39,11 +39,10 @@ extension Shard {
         case .debug: use = unsafe words[1].isOption("populate") ? .unsupported : .none
         case .sort, .sortRO: use = sortsByOtherKeys(words) ? .unsupported : .keys
         case .keys, .scan, .dbsize, .randomkey, .object, .watch: use = .look
-        default:
-            // The commands of a script are checked one by one.
-            let usesKeys =
-                facts.hasKeys && !facts.flags.contains(.pubsub) && !facts.command.runsScript
-            use = usesKeys ? .keys : .none
+        // A script without keys runs as usual, and its commands are checked one by one.
+        case let command where command.runsScript:
+            use = facts.keys(words).first == nil ? .none : .keys
+        default: use = facts.hasKeys && !facts.flags.contains(.pubsub) ? .keys : .none
         }
         return isStrong(context.table) ? use : .none
     }
@@ -51,6 +50,7 @@ extension Shard {
     /// PFCOUNT stores the count in the value.
     private static func writes(_ facts: CommandFacts) -> Bool {
         facts.flags.contains(.write) || facts.command == .pfcount || facts.command == .debug
+            || facts.command.mayWriteByScript
     }
 
     /// nil: the command needs no agreement, or has got it.
@@ -64,7 +64,9 @@ extension Shard {
         if unsafe session.pointee.queue != nil {
             return facts.command == .exec ? unsafe takeStrongExec(line, session, facts) : nil
         }
-        if unsafe session.pointee.readsLocally, !Self.writes(facts) { return nil }
+        if unsafe session.pointee.readsLocally, !Self.writes(facts), !facts.command.runsScript {
+            return nil
+        }
         switch strongUse(facts, words, context) {
         case .none: return nil
         case .unsupported: return refuse(Self.notOnStrongTables)
@@ -74,6 +76,10 @@ extension Shard {
         case .keys:
             if facts.flags.contains(.blocking) { return refuse(Self.notOnStrongTables) }
             guard mail.pending.hasFreeForRequest else { return waitForSlot() }
+            let resp = unsafe resp
+            if facts.command.runsScript, unsafe !hasScript(facts, words, into: &resp.pointee.out) {
+                return .isAnswered
+            }
             var queue = CommandQueue()
             queue.append(facts, context, words)
             return propose(queue, watched: nil, line, context)
@@ -165,11 +171,17 @@ extension Shard {
         }
         let request = StrongRequest(
             names, writes: queue.entries.contains { Self.writes($0.facts) },
-            growthBytes: queue.entries.contains { $0.facts.flags.contains(.denyoom) }
+            growthBytes: queue.entries.contains {
+                $0.facts.flags.contains(.denyoom) || $0.facts.command.mayWriteByScript
+            }
                 ? queue.bytes : 0,
             run: { shard in
-                let reply = shard.draft(queue, watched, context)
-                return { $0.post(reply, to: asker, ticket: ticket) }
+                var messages: [DraftedMessage] = []
+                let reply = shard.draft(queue, watched, context, &messages)
+                return { [messages] in
+                    for message in messages { $0.publishEverywhere(message) }
+                    $0.post(reply, to: asker, ticket: ticket)
+                }
             },
             fail: { $0.post(LongText(Array(Self.reply(to: $1).utf8)), to: asker, ticket: ticket) })
         let target = unsafe Slot.shard(
@@ -191,7 +203,8 @@ extension Shard {
     }
 
     private mutating func draft(
-        _ queue: CommandQueue, _ watched: [WatchedKey]?, _ context: RESPContext
+        _ queue: CommandQueue, _ watched: [WatchedKey]?, _ context: RESPContext,
+        _ messages: inout [DraftedMessage]
     ) -> LongText {
         var out = RESPWriter(capacity: 256)
         out.version = context.version
@@ -211,15 +224,31 @@ extension Shard {
         // The reply waits for the engine's disks, and not for this shard's log.
         let resp = unsafe resp
         let revealed = unsafe resp.pointee.revealedWrite
+        var steps = 0
         for (number, entry) in queue.entries.enumerated() {
             let start = out.count
-            queue.withWords(number) { executeWhole(entry.facts, $0, context, into: &out) }
+            queue.withWords(number) { words in
+                guard entry.facts.command.runsScript else {
+                    return executeInDraft(entry.facts, words, context, into: &out)
+                }
+                let reply = draftScript(entry, words, &messages, steps: &steps)
+                unsafe reply.withUnsafeBytes { unsafe out.add($0) }
+            }
             if out.count - start > Message.inlineBytesMax {
                 settleReply(entry.facts, from: start, &out)
             }
         }
         unsafe resp.pointee.revealedWrite = revealed
         return LongText(unsafe Array(out.written), Self.parts(out))
+    }
+
+    /// One copy of `executeWhole` for commands and scripts.
+    @inline(never)
+    mutating func executeInDraft(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        into out: inout RESPWriter
+    ) {
+        executeWhole(facts, words, context, into: &out)
     }
 
     private mutating func post(_ reply: LongText, to asker: Int, ticket: UInt64) {

@@ -262,7 +262,7 @@ import Wire
         store.registry.update(&store.tables)
         recheckStreams()
         forgetTracked()
-        keepStrongTables()
+        noteStrongTables()
     }
 
     private mutating func act(on completion: Completion) {

@@ -44,6 +44,8 @@ import Wire
     var hasAdmin = false
     var memoryBytesMax = 0
     var evicts = false
+    /// `--consistency strong`.
+    var isStrongByDefault = false
     var quota: Quota?
 
     /// After a connection has used its whole share of a turn, its share of the next turn is divided

@@ -44,7 +44,7 @@ public enum Node {
             host: configuration.listen.host, port: configuration.listen.port)
         let listener = try Listener.listen(on: address)
         let respListener = try listenForRESP(configuration)
-        var door = ClusterDoor(
+        var door = try ClusterDoor(
             configuration, nodeID: directory.nodeID, bound: listener.address,
             directory: directory.path, log: log)
         let cluster = try door.enter()
@@ -78,6 +78,7 @@ public enum Node {
             }
         settings.everybodyRunsScripts = configuration.scripts == .everyone
         settings.memoryBytesMax = keyspace.memoryBytesMax * shardCount
+        settings.isStrongByDefault = configuration.consistency == .strong
         settings.evicts = keyspace.eviction == .lru
         settings.quota = keyspace.quota
         let clientBytes = clientBytes(configuration, records: settings.memoryBytesMax)

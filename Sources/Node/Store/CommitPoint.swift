@@ -23,8 +23,10 @@ import Keyspace
     private(set) var syncedStamp = Stamp(rawValue: 0)
     /// The log's file has every record up to this stamp.
     private(set) var writtenStamp = Stamp(rawValue: 0)
-    /// Whether a write may be revealed only after the disk has confirmed it (`--fsync always`).
-    var waitsForDisk = false
+    /// Whether a write may be revealed only after the disk has confirmed it.
+    private(set) var waitsForDisk = false
+    /// `waitsForDisk` ends when this position is synced: never with `--fsync always`.
+    private var awaited: CommitPosition = 0
 
     private var held: [Held] = []
     /// The index of the first message that has not left.
@@ -53,6 +55,12 @@ import Keyspace
         synced = max(synced, position)
         safe = max(safe, position)
         syncedStamp = max(syncedStamp, stamp)
+        waitsForDisk = awaited > synced
+    }
+
+    mutating func waitForDisk(until position: CommitPosition) {
+        awaited = max(awaited, position)
+        waitsForDisk = awaited > synced
     }
 
     var heldCount: Int { held.count - firstHeld }

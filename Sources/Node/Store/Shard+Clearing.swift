@@ -94,6 +94,7 @@ extension Shard {
         store.keyspace.clear(table, upTo: store.keyspace.clock.last)
         store.clearings.append(TableClearing(table: table, mark: mark, position: reply.position))
         store.clearingDueMs = turn.nowMs
+        syncIfStrong(table)
         unsafe resp.pointee.revealedWrite = reply.position
         return true
     }

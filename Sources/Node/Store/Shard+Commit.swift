@@ -35,6 +35,7 @@ extension Shard {
             noteForWaiting(change)
             if hasTrackers { invalidate(change) }
             appendToLog(change)
+            if store.hasStrongTables, change.position > 0 { syncIfStrong(change.table) }
             if store.peers.isSharing { share(change) }
             if streams.publisher.hasListeners { publish(change) }
         }

@@ -78,6 +78,7 @@ extension Shard {
         releaseLogRoom(for: transaction)
         guard hasWritten else { return }
         unsafe resp.pointee.revealedWrite = logEnd(TransactionEnd(id: transaction))
+        if store.hasStrongTables { syncBeforeRevealing() }
     }
 
     // MARK: Over shards
@@ -158,6 +159,9 @@ extension Shard {
             TransactionEnd(id: transaction.pointee.id, others: others))
         let resp = unsafe resp
         unsafe resp.pointee.decided.append(transaction)
+        guard store.hasStrongTables else { return }
+        // The parts on other shards are synced, but they count only with the end record.
+        for entry in unsafe transaction.pointee.queue.entries { syncIfStrong(entry.context.table) }
     }
 
     /// Whether the reply to a committed transaction can be sent.

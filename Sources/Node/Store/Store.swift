@@ -16,6 +16,7 @@ import Machine
     /// generation of the copy in `tables`.
     let registry: TableRegistry
     var registryGeneration = 0
+    var hasStrongTables = false
     let owners: OwnerNumbers
     let contentTypes: ContentTypes
     /// Tables to which clients subscribed in this turn and that hold no record yet.
@@ -39,8 +40,6 @@ import Machine
     var logMark = LogMark()
     /// `--fsync always`: a sync is in flight and its result has not been collected.
     var isSyncing = false
-    /// The last log position of earlier runs.
-    var loadedPosition: CommitPosition = 0
 
     init(_ start: ShardStart, keyspace: consuming Keyspace) {
         self.keyspace = keyspace

@@ -62,6 +62,7 @@ extension Shard {
             return replyError(line, shape, .badRequest, .badConsistency)
         }
         work.consistency = consistency
+        work.needsSync = consistency == .strong && kind == .store
         guard let table = unsafe table(name, for: work.asker, writes: kind == .store) else {
             return kind == .store
                 ? replyOutcome(line, shape, tableRefusal(work.asker))
@@ -354,6 +355,7 @@ extension Shard {
             unsafe keysRequest.pointee.answer.append(UInt8(ascii: "}"))
         }
         // The reply reveals this shard's own writes, which may still wait for the disk.
+        if unsafe keysRequest.pointee.work.needsSync { syncBeforeRevealing() }
         if unsafe store.commitPoint.mustDelay(keysRequest.pointee.position) {
             unsafe delayAnswer(
                 status, keysRequest.pointee.answer, revealing: keysRequest.pointee.position,

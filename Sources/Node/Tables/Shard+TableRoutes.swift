@@ -93,7 +93,7 @@ extension Shard {
         unsafe TableSettingsBody.write(
             store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0),
             rules: store.tables[table].rules,
-            consistency: store.tables[table].consistency, into: &writer)
+            consistency: consistency(of: table), into: &writer)
         unsafe replyJSON(line, shape, UnsafeRawBufferPointer(writer.written))
     }
 }

@@ -37,7 +37,7 @@ extension Shard {
         }
         guard let table = unsafe table(path.table, for: work.asker, writes: work.kind == .put)
         else {
-            if consistency == .strong, isInCluster, work.kind != .put {
+            if work.kind != .put, needsAgreement(nil, consistency, isRead: work.kind == .get) {
                 return unsafe propose(work, inUnknown: path.table, line, shape)
             }
             return replyOutcome(
@@ -49,7 +49,7 @@ extension Shard {
         }
         work.table = table
         // On one node 'strong' means that the write is on the disk.
-        work.needsSync = consistency == .strong || store.tables[table].consistency == .strong
+        work.needsSync = consistency == .strong
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
         addLocalRights(&work, line, request)
 
@@ -491,6 +491,10 @@ extension Request {
     @inline(__always)
     var consistency: TableConsistency? {
         guard let word = unsafe field(.xConsistency) else { return .inherited }
+        return unsafe Self.consistency(word)
+    }
+
+    static func consistency(_ word: UnsafeRawBufferPointer) -> TableConsistency? {
         if unsafe word.bytes.equals("strong") { return .strong }
         return unsafe word.bytes.equals("eventual") ? .eventual : nil
     }

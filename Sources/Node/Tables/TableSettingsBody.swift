@@ -88,11 +88,9 @@ enum TableSettingsBody {
         unsafe LooseText.byteCount(table) + 112
     }
 
-    /// `inherited` is the node's `--consistency`. It applies to a table without a setting of its
-    /// own.
     static func write(
         _ table: UnsafeRawBufferPointer, rules: TableRules, consistency: TableConsistency,
-        inherited: TableConsistency = .eventual, into writer: inout ByteWriter
+        into writer: inout ByteWriter
     ) {
         writer.write("{\"table\":")
         unsafe LooseText.write(table, into: &writer)
@@ -101,7 +99,7 @@ enum TableSettingsBody {
         writer.write("\",\"write\":\"")
         writer.write(rules.write.word)
         writer.write("\",\"consistency\":\"")
-        writer.write(word(consistency == .inherited ? inherited : consistency))
+        writer.write(word(consistency))
         writer.write("\"}")
     }
 

@@ -82,11 +82,11 @@ extension Shard {
         unsafe work.ifMatch = unsafe request.ifMatch
         unsafe work.ifNoneMatch = unsafe request.ifNoneMatch
         guard let table = unsafe table(request.table, for: asker, writes: work.kind == .put) else {
+            if work.kind != .put, unsafe confirmsAbsence(line, session, request) { return }
             return unsafe send(
                 line, request.id, work.kind == .put ? tableRefusal(asker) : .keyNotFound)
         }
         work.table = table
-        work.needsSync = store.tables[table].consistency == .strong
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
 
         let id = unsafe request.id
@@ -99,11 +99,34 @@ extension Shard {
         }
     }
 
+    /// With `--consistency strong`, another node may just have made a table that this one does not
+    /// know. True: the operation is answered after the next agreement.
+    private mutating func confirmsAbsence(
+        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>, _ request: SocketRequest
+    ) -> Bool {
+        guard needsAgreement(nil, .inherited, isRead: true) else { return false }
+        let (name, ticket) = unsafe (Array(request.table), ask(line, session, request.id))
+        let absent: Outcome =
+            request.operation == .keys
+            ? .error(.notFound, ErrorText.noSuchTableSentence) : .keyNotFound
+        let answer = { (shard: inout Shard, isAgreed: Bool) in
+            let table = unsafe name.withUnsafeBytes { unsafe shard.table($0, adding: false) }
+            let why: StaticString =
+                isAgreed ? "The table is new, and nothing was changed: try again" : Self.noMajority
+            shard.sendAnswer(
+                isAgreed && table == nil ? absent : .error(.serviceUnavailable, why),
+                to: shard.number, ticket: ticket)
+        }
+        if !afterAgreement(answer) { answer(&self, false) }
+        return true
+    }
+
     private mutating func list(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ request: SocketRequest, _ work: TableWork
     ) {
         guard let table = unsafe table(request.table, adding: false) else {
+            if unsafe confirmsAbsence(line, session, request) { return }
             return unsafe sendError(line, id: request.id, .notFound, .noSuchTable)
         }
         if unsafe !reading(table, work.asker).admits(prefix: request.prefix) {

@@ -237,7 +237,7 @@ extension Shard {
                     run.isSent = unsafe sendCommand(facts, of: run, transaction, number)
                     return false
                 case .answer(let reply): event = run.machine.run(reply: reply)
-                case .again:
+                case nil:
                     unsafe lockEverything(transaction)
                     return false
                 }
@@ -269,49 +269,6 @@ extension Shard {
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
         _ entry: CommandQueue.Entry, _ words: RESPWords
     ) -> ScriptRun? {
-        let command = entry.facts.command
-        // A script in a MULTI has not been checked yet.
-        if let mistake = Self.mistakeInKeyCount(command, words) {
-            unsafe transaction.pointee.replies[number] = Array("-\(mistake)\r\n".utf8)
-            return nil
-        }
-        let found: FoundScript
-        switch findScript(command, words) {
-        case .success(let known): found = known
-        case .failure(let mistake):
-            unsafe transaction.pointee.replies[number] = Array("-\(mistake.text)\r\n".utf8)
-            return nil
-        }
-        let text = found.text
-        // A script with a `#!` header declares whether it writes.
-        if !command.mayWriteByScript, found.mayWrite, text.hasHeader {
-            let refusal = "-ERR Can not execute a script with write flag using *_ro command.\r\n"
-            unsafe transaction.pointee.replies[number] = Array(refusal.utf8)
-            return nil
-        }
-        if isOverMemoryMax(), text.hasHeader, found.mayWrite, !found.allowsOOM {
-            let refusal =
-                "-OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'\r\n"
-            unsafe transaction.pointee.replies[number] = Array(refusal.utf8)
-            return nil
-        }
-        let owner = entry.context.asker.principal
-        let resp = unsafe resp
-        let forgotten = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
-        let machine =
-            unsafe resp.pointee.machines.take(owner, forgotten: forgotten)
-            ?? ScriptMachine(owner: owner, forgotten: forgotten, countedIn: state)
-        guard let machine else {
-            callForRoom()
-            unsafe transaction.pointee.replies[number] = RESPTransaction.outOfRoom
-            return nil
-        }
-        machine.begin(text.name, version: entry.context.version)
-        if let function = found.function { machine.call(function: function.name) }
-        let keys = unsafe RESPNumber.integer(words[2]) ?? 0
-        for place in 3..<max(3, words.count) {
-            unsafe machine.add(words[place], isKey: place - 3 < keys)
-        }
         var mayAdminister = false
         if let index = unsafe connection(of: transaction.pointee.ticket),
             let session = unsafe transport.line(index).resp
@@ -320,29 +277,90 @@ extension Shard {
         }
         var context = entry.context
         context.transaction = unsafe transaction.pointee.id
-        return unsafe ScriptRun(
-            machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
-            mayAdminister: mayAdminister, atMs: turn.nowMs, countedIn: state)
+        switch beginScript(entry.facts.command, words, context, mayAdminister: mayAdminister) {
+        case .success(let run): return run
+        case .failure(let mistake):
+            unsafe transaction.pointee.replies[number] = Array("-\(mistake.text)\r\n".utf8)
+            return nil
+        }
+    }
+
+    mutating func beginScript(
+        _ command: RESPCommand, _ words: RESPWords, _ context: RESPContext, mayAdminister: Bool
+    ) -> Result<ScriptRun, ScriptHeader.Mistake> {
+        // A script in a MULTI has not been checked yet.
+        if let mistake = Self.mistakeInKeyCount(command, words) {
+            return .failure(.init("\(mistake)"))
+        }
+        let found: FoundScript
+        switch findScript(command, words) {
+        case .success(let known): found = known
+        case .failure(let mistake):
+            return .failure(mistake)
+        }
+        let text = found.text
+        // A script with a `#!` header declares whether it writes.
+        if !command.mayWriteByScript, found.mayWrite, text.hasHeader {
+            return .failure(
+                .init("ERR Can not execute a script with write flag using *_ro command."))
+        }
+        if isOverMemoryMax(), text.hasHeader, found.mayWrite, !found.allowsOOM {
+            return .failure(
+                .init(
+                    "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'"
+                ))
+        }
+        let owner = context.asker.principal
+        let resp = unsafe resp
+        let forgotten = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
+        let machine =
+            unsafe resp.pointee.machines.take(owner, forgotten: forgotten)
+            ?? ScriptMachine(owner: owner, forgotten: forgotten, countedIn: state)
+        guard let machine else {
+            callForRoom()
+            return .failure(.init("\(Self.outOfRoom)"))
+        }
+        machine.begin(text.name, version: context.version)
+        if let function = found.function { machine.call(function: function.name) }
+        let keys = unsafe RESPNumber.integer(words[2]) ?? 0
+        for place in 3..<max(3, words.count) {
+            unsafe machine.add(words[place], isKey: place - 3 < keys)
+        }
+        return .success(
+            unsafe ScriptRun(
+                machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
+                mayAdminister: mayAdminister, atMs: turn.nowMs, countedIn: state))
     }
 
     // MARK: Commands called by a script
 
-    private enum Verdict {
+    enum ScriptVerdict {
         case command(CommandFacts)
         /// The script gets this reply at once.
         case answer([UInt8])
-        /// The script has to begin again, with everything locked.
-        case again
 
-        static func refused(_ why: StaticString) -> Verdict {
+        static func refused(_ why: StaticString) -> ScriptVerdict {
             .answer(Array("-ERR \(why)\r\n".utf8))
         }
     }
 
-    /// Decides how to handle the command that a script has called.
+    /// nil: the script has to begin again, with everything locked.
     private mutating func verdict(
         _ run: ScriptRun, _ transaction: UnsafeMutablePointer<RESPTransaction>
-    ) -> Verdict {
+    ) -> ScriptVerdict? {
+        let verdict = verdict(run)
+        guard case .command(let facts) = verdict else { return verdict }
+        let words = run.machine.words
+        if isInCluster, strongUse(facts, words, run.context) != .none {
+            return .answer(Array("-\(Self.undeclaredStrongKey)\r\n".utf8))
+        }
+        if unsafe holdsKeys(facts, words, run.context.table, transaction) { return verdict }
+        if unsafe transaction.pointee.kind == .single && !run.hasWritten { return nil }
+        return .refused("the script names a key that it has not declared, after it has written")
+    }
+
+    /// Decides how to handle the command that a script has called.
+    mutating func verdict(_ run: ScriptRun) -> ScriptVerdict {
         let words = run.machine.words
         let resp = unsafe resp
         let facts = unsafe resp.pointee.lookup.find(words[0])
@@ -375,9 +393,6 @@ extension Shard {
         if flags.contains(.adminOnly), !run.mayAdminister {
             return .refused("ACL failure in script: only the admin may run this command")
         }
-        if isInCluster, strongUse(facts, words, run.context) != .none {
-            return .answer(Array("-\(Self.notOnStrongTables)\r\n".utf8))
-        }
         if let refusal = userRefusal(facts, words, run.context) {
             return .answer(Array("-\(refusal)\r\n".utf8))
         }
@@ -408,9 +423,7 @@ extension Shard {
             run.context.database = UInt8(number)
             return .answer(Array("+OK\r\n".utf8))
         }
-        if unsafe holdsKeys(facts, words, run.context.table, transaction) { return .command(facts) }
-        if unsafe transaction.pointee.kind == .single && !run.hasWritten { return .again }
-        return .refused("the script names a key that it has not declared, after it has written")
+        return .command(facts)
     }
 
     /// Sends the script's command, or the next part of it. False: sending must continue later.

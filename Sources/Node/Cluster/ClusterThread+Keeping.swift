@@ -1,0 +1,105 @@
+import Cluster
+import Engine
+import Machine
+import Options
+import Synchronization
+
+/// Asks the other members whether their engines are healthy. The question goes to each node's own port,
+/// because it matters only while this node's engine is sick or stopped.
+final class EngineSurvey: Sendable {
+    /// Shorter than the pause between stopping an engine and deleting its data. So the answers that
+    /// allow the deletion were given after the stop.
+    private static let validMs: UInt64 = 9000
+
+    private let isAsking = Atomic(false)
+    private let healthyUntilMs = Atomic<UInt64>(0)
+
+    var areAllHealthy: Bool { Clock.monotonicMs() < healthyUntilMs.load(ordering: .relaxed) }
+
+    /// Runs `areHealthy` on a thread of its own, because a member may take seconds to answer.
+    func ask(_ areHealthy: @escaping @Sendable () -> Bool) {
+        guard !isAsking.exchange(true, ordering: .acquiring) else { return }
+        let untilMs = Clock.monotonicMs() + Self.validMs
+        do throws(SystemError) {
+            _ = try Thread.start(name: "survey") { [self] in
+                healthyUntilMs.store(areHealthy() ? untilMs : 0, ordering: .relaxed)
+                isAsking.store(false, ordering: .releasing)
+            }
+        } catch {
+            isAsking.store(false, ordering: .releasing)
+        }
+    }
+}
+
+/// The thread's last look at its engine.
+struct EngineWatch {
+    var isHealthy = false
+    var memoryBytes = 0
+    var leaderChanges: UInt64 = 0
+    fileprivate var dueMs: Int64 = 0
+    fileprivate var trouble: String?
+}
+
+/// Watches the engine, finds the cluster's leader, and replaces an engine whose data is damaged.
+extension ClusterThread {
+    private static let watchEveryMs: Int64 = 3000
+
+    var isLeader: Bool { leader == ledger.next.membership[ledger.next.origin]?.engineName }
+
+    /// Called once a second.
+    func tendEngine() {
+        if let line = keeper?.tend(areOthersHealthy: survey.areAllHealthy) {
+            log.warn("engine", ("event", line))
+        }
+        guard let link else { return }
+        if let keeper { link.use([keeper.address]) }
+        guard nowMs >= watch.dueMs else { return }
+        // An engine that does not listen yet is asked again soon.
+        if isConnected { watch.dueMs = nowMs + Self.watchEveryMs }
+        if let keeper { watchOwn(keeper) } else { watchShared(link) }
+    }
+
+    private func watchOwn(_ keeper: EngineKeeper) {
+        let health = keeper.health()
+        watch.isHealthy = health.isHealthy
+        watch.memoryBytes = health.memoryBytes
+        note(leader: health.leader)
+        guard health.isHealthy else { return surveyOthers() }
+        // A replaced engine has a new name, under which `CLUSTER FORGET` must remove it.
+        var membership = ledger.next.membership
+        if membership.renameEngine(of: ledger.next.origin, to: keeper.nodeName) {
+            append(membership, for: nil)
+        }
+    }
+
+    private func surveyOthers() {
+        // An engine that runs and misses a member may only be cut off.
+        guard others.count >= 2, !isConnected || alive.count == others.count else { return }
+        let members = others.map { origin in
+            ledger.next.membership[origin].flatMap { Address($0.address) }.map {
+                Joining(member: $0, rules: [], keys: keys, directory: settings.directory, log: log)
+            }
+        }
+        let id = ledger.next.clusterID
+        survey.ask { members.allSatisfy { $0?.hasHealthyEngine(clusterID: id) == true } }
+    }
+
+    /// No node is beside the leader of shared engines, so the oldest living member leads.
+    private func watchShared(_ link: EngineLink) {
+        watch.isHealthy = isConnected && providedFor > 0
+        if !watch.isHealthy, let trouble = link.trouble, trouble != watch.trouble {
+            watch.trouble = trouble
+            log.warn("engine", ("error", trouble))
+        }
+        let first = ledger.next.membership.members.first { members.isAlive($0.origin, at: nowMs) }
+        note(leader: isConnected ? first?.engineName ?? "" : "")
+    }
+
+    private func note(leader name: String) {
+        guard name != leader else { return }
+        leader = name
+        if !name.isEmpty { watch.leaderChanges += 1 }
+        let member = ledger.next.membership.members.first { $0.engineName == name }
+        log.info("leader", ("addr", member?.address ?? "none"))
+    }
+}

@@ -1,0 +1,102 @@
+import Keyspace
+import Machine
+import Wire
+
+/// A script on a strong table of a cluster. It runs to its end in the draft, which has copies of its
+/// declared keys only. It runs again if another node's proposal comes first.
+extension Shard {
+    /// The shard serves nobody else meanwhile. A command and a time slice are one step each.
+    private static var strongStepsMax: Int { 256 }
+    private static var strongMessageBytesMax: Int { 1 << 20 }
+
+    /// A script's PUBLISH. It is sent once the cluster has agreed on the script's writes.
+    struct DraftedMessage {
+        var channel: [UInt8]
+        var text: [UInt8]
+        var isSharded: Bool
+    }
+
+    /// Returns the script's reply. `steps` counts for all scripts of the request.
+    mutating func draftScript(
+        _ entry: CommandQueue.Entry, _ words: RESPWords, _ messages: inout [DraftedMessage],
+        steps: inout Int
+    ) -> [UInt8] {
+        guard steps < Self.strongStepsMax else { return Self.tooManySteps }
+        let run: ScriptRun
+        switch beginScript(entry.facts.command, words, entry.context, mayAdminister: false) {
+        case .success(let begun): run = begun
+        case .failure(let mistake): return Self.error(mistake.text)
+        }
+        var keys: Set<[UInt8]> = []
+        for place in entry.facts.keys(words) { keys.insert(unsafe Array(words[place])) }
+        var event = run.machine.run(run.text.bytes)
+        while steps < Self.strongStepsMax || event == .ended {
+            steps += 1
+            switch event {
+            case .calls:
+                let reply =
+                    switch verdict(run) {
+                    case .answer(let reply): reply
+                    case .command(let facts):
+                        draftCall(
+                            facts, of: run, on: keys, in: entry.context.table, &messages, &steps)
+                    }
+                event = run.machine.run(reply: reply)
+            case .rests: event = run.machine.run()
+            case .outOfRoom: return RESPTransaction.outOfRoom
+            case .ended:
+                let resp = unsafe resp
+                unsafe resp.pointee.machines.give(run.machine)
+                return run.machine.reply
+            }
+        }
+        return Self.tooManySteps
+    }
+
+    private static var tooManySteps: [UInt8] {
+        error(
+            "ERR a script on a strong table ends after 256 commands or 64 ms; its writes stay")
+    }
+
+    private mutating func draftCall(
+        _ facts: CommandFacts, of run: ScriptRun, on keys: Set<[UInt8]>, in table: TableNumber,
+        _ messages: inout [DraftedMessage], _ steps: inout Int
+    ) -> [UInt8] {
+        let words = run.machine.words
+        var context = run.context
+        context.version = run.machine.version
+        switch facts.command {
+        case .publish, .spublish:
+            let bytes = messages.reduce(unsafe words[2].count) {
+                $0 + $1.channel.count + $1.text.count + MemoryLayout<DraftedMessage>.stride
+            }
+            guard bytes <= Self.strongMessageBytesMax else {
+                return Self.error("ERR a request on a strong table publishes at most 1 MiB")
+            }
+            messages.append(
+                unsafe DraftedMessage(
+                    channel: Array(words[1]), text: Array(words[2]),
+                    isSharded: facts.command == .spublish))
+            return Array(":0\r\n".utf8)
+        case .time, .ping, .echo: break
+        default:
+            guard context.table == table, strongUse(facts, words, context) == .keys,
+                facts.keys(words).allSatisfy({ keys.contains(unsafe Array(words[$0])) })
+            else { return Self.error("\(Self.undeclaredStrongKey)") }
+            steps += effort(facts, words, context) / Int(ScriptLimits.sliceNs / 1000)
+        }
+        if facts.flags.contains(.write) { run.noteWrite() }
+        var out = RESPWriter(capacity: 256)
+        out.version = context.version
+        executeInDraft(facts, words, context, into: &out)
+        return LongText(unsafe Array(out.written), Self.parts(out))
+            .flattened(heldBy: unsafe HeldBytes(countedIn: state), isNeeded: false)
+            ?? RESPTransaction.outOfRoom
+    }
+
+    static var undeclaredStrongKey: StaticString {
+        "ERR scripts on strong tables use only the keys that they declare, in the connection's database"
+    }
+
+    private static func error(_ text: String) -> [UInt8] { Array("-\(text)\r\n".utf8) }
+}
