@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 from durable_node import Connection, Failure, until
+from small_disk import Mount
 
 ADMIN = "the operator's secret"
 # An election takes up to 9 s, and TCP needs as long to notice that a partition has ended.
@@ -26,11 +27,13 @@ def enter_own_network():
         run("ip link set lo up && ip link add hub type bridge && ip addr add 10.66.0.100/24 dev hub"
             " && ip link set hub address 02:00:00:00:00:01 up")
         return True
-    probe = "unshare -rn sh -c 'ip link add hub type bridge && ip link add v1 type veth && nsenter -V'"
-    if subprocess.run(probe, shell=True, capture_output=True).returncode != 0:
-        return False
-    os.execvpe("unshare", ["unshare", "-rn", sys.executable, *sys.argv],
-               {**os.environ, "CLUSTER_NETWORK": "1"})
+    probe = "sh -c 'ip link add hub type bridge && ip link add v1 type veth && nsenter -V'"
+    # Root keeps its right to mount disks. They end with the namespace.
+    for flags in ["-mn", "-rn"]:
+        if subprocess.run(f"unshare {flags} {probe}", shell=True, capture_output=True).returncode == 0:
+            os.execvpe("unshare", ["unshare", flags, sys.executable, *sys.argv],
+                       {**os.environ, "CLUSTER_NETWORK": "1"})
+    return False
 
 
 def free_port():
@@ -56,9 +59,15 @@ def eventually(condition, what):
 
 
 class Member:
-    def __init__(self, number, command, folder, has_network):
+    def __init__(self, number, command, folder, has_network, wants_disk=False):
         self.name = f"node{number}"
         self.directory = os.path.join(folder, self.name)
+        self.log_path, self.disk, self.environment = self.directory + ".log", None, {}
+        if wants_disk:
+            with suppress(OSError, subprocess.CalledProcessError):
+                os.mkdir(self.directory + ".disk")
+                self.disk = Mount(self.directory + ".disk", "ext4", 2000)
+                self.directory = os.path.join(self.disk.path, "data")
         self.command = [*command, "--dir", self.directory, "--shards", str(number % 3 + 1),
                         "--node-id", self.name]
         self.host, self.port = "127.0.0.1", free_port()
@@ -77,12 +86,13 @@ class Member:
     def start(self, member=None, *options):
         listen = f"{'0.0.0.0' if self.network else self.host}:{self.port}"
         join = [f"{member.host}:{member.port}"] if member else []
-        with open(self.directory + ".log", "ab") as log:
+        with open(self.log_path, "ab") as log:
             self.process = subprocess.Popen(
                 [*self.inside.split(), *self.command, *options, listen, *join],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log,
                 env={"PATH": os.environ["PATH"], "NEEDLETAIL_SIGNUP": "open", "ADMIN_PASSWORD": ADMIN,
-                     "NEEDLETAIL_RATE": "1000000/s,1000000", "CLUSTER_SECRET": "a secret of the tests"})
+                     "NEEDLETAIL_RATE": "1000000/s,1000000", "CLUSTER_SECRET": "a secret of the tests",
+                     **self.environment})
         return self
 
     def wait_ready(self):
@@ -93,20 +103,23 @@ class Member:
         eventually(is_ready, f"{self.name} does not become ready")
 
     def log(self):
-        with suppress(FileNotFoundError), open(self.directory + ".log", errors="replace") as file:
+        with suppress(FileNotFoundError), open(self.log_path, errors="replace") as file:
             return file.read()
         return ""
 
     def signal(self, number):
-        """Sends a signal to the node and its engine, as if it hit their machine."""
+        """Sends a signal to the node and its engine, as if it hit their machine. Returns the engine's pid."""
         if not self.process or self.process.poll() is not None:
-            return
+            return None
+        found = None
         with suppress(OSError, ValueError), open(self.directory + "/engine/engine.pid") as file:
             engine = int(file.read())
             with open(f"/proc/{engine}/cmdline") as command:
                 if self.directory in command.read():
                     os.kill(engine, number)
+                    found = engine
         self.process.send_signal(number)
+        return found
 
     def kill(self):
         self.signal(signal.SIGKILL)
@@ -121,6 +134,16 @@ class Member:
     def wipe(self):
         self.kill()
         shutil.rmtree(self.directory, ignore_errors=True)
+
+    def cut_power(self):
+        # A sync that meets the end of the file system may report success, so the processes stop first.
+        engine = self.signal(signal.SIGSTOP)
+        self.disk.cut_power()
+        if engine:
+            os.kill(engine, signal.SIGKILL)
+        self.kill()
+        self.disk.unmount()
+        self.disk.mount()
 
     def cut(self, others, verb="add"):
         for other in others:

@@ -149,6 +149,15 @@ def a_message_reaches_the_subscribers_of_all_nodes(nodes, spare):
 
 
 @BRIEF.append
+def keyspace_events_reach_the_subscribers_of_another_node(nodes, spare):
+    redis = Redis(nodes[1])
+    redis.pipeline(("CONFIG", "SET", "notify-keyspace-events", "KA"), ("SUBSCRIBE", "__keyspace@0__:noted"))
+    Redis(nodes[0]).pipeline(("SET", "noted", 1), ("DEL", "noted"))
+    same([redis.reply()[2] for _ in range(2)], ["set", "del"])
+    nodes[1].redis("CONFIG", "SET", "notify-keyspace-events", "")
+
+
+@BRIEF.append
 def after_wait_every_node_reads_the_write(nodes, spare):
     clients = [Redis(node) for node in nodes]
     for turn in range(12):
@@ -286,6 +295,12 @@ def a_node_gets_the_writes_of_one_that_died_while_it_was_away(nodes, spare):
     writer, other, late = nodes
     late.kill()
     same(Redis(writer).pipeline(("SET", "last", "words"), ("WAIT", 1, 0)), ["OK", 1])
+
+    # The figures of the cluster are renewed together with this time, so the next ones include the write.
+    def renewed():
+        return writer.ask("GET", "/membership?detail=1").json[f"{writer.host}:{writer.port}"]["last_heartbeat"]
+    before = renewed()
+    eventually(lambda: renewed() > before, "the figures stand still")
     eventually(lambda: writer.ask("GET", "/metrics").json["queue_size"] == 0, "the engine stores nothing")
     writer.drain()
     late.start().wait_ready()

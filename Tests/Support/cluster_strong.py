@@ -29,6 +29,20 @@ def await_majority(nodes):
         eventually(lambda: node.ask("GET", "/db9/key/none").status == 404, f"{node.name} finds no majority")
 
 
+def open_socket(node, admin):
+    """Returns a function that sends an operation over WebSocket and returns its reply."""
+    socket = Connection(node, PATIENCE_S)
+    socket.expect(101, "GET", "/ws", None, admin, [
+        "Upgrade: websocket", "Connection: Upgrade", "Sec-WebSocket-Version: 13", f"Sec-WebSocket-Key: {'A' * 22}=="])
+
+    def operate(**operation):
+        text = json.dumps({"id": 1, "table": "db9", **operation}).encode()
+        socket.send(bytes([0x81, 0x80 | len(text), 0, 0, 0, 0]) + text)
+        length = socket.take(2)[1]
+        return json.loads(socket.take(int.from_bytes(socket.take(2), "big") if length == 126 else length))
+    return operate
+
+
 class Strong(Redis):
     def __init__(self, node):
         super().__init__(node)
@@ -129,14 +143,7 @@ def every_node_reads_a_strong_write_at_once(nodes, spare):
     nodes[1].expect(401, "PUT", "/db9/key/heard", {"value": 0}, log_in(nodes[1], "mallory"))
     nodes[1].expect(409, "PUT", "/db9", {"consistency": "eventual"}, admin)
 
-    socket = Connection(nodes[1], PATIENCE_S)
-    socket.expect(101, "GET", "/ws", None, admin, [
-        "Upgrade: websocket", "Connection: Upgrade", "Sec-WebSocket-Version: 13", f"Sec-WebSocket-Key: {'A' * 22}=="])
-
-    def operate(**operation):
-        text = json.dumps({"id": 1, "table": "db9", **operation}).encode()
-        socket.send(bytes([0x81, 0x80 | len(text), 0, 0, 0, 0]) + text)
-        return json.loads(socket.take(socket.take(2)[1]))
+    operate = open_socket(nodes[1], admin)
     same(operate(op="put", key="ws", value=1)["status"], 201)
     same(Strong(nodes[0]).pipeline(("GET", "ws"), ("SET", "ws2", 1)), ["1", "OK"])
     same(operate(op="keys", prefix="ws")["keys"], ["ws", "ws2"])
@@ -193,6 +200,38 @@ def a_strong_table_answers_commands_as_an_eventual_one_does(nodes, spare):
     for turn, command in enumerate(commands):
         same((command[0], clients[turn % 3](*command)), (command[0], expected[turn]))
     same(clients[1].pipeline(*commands), expected)
+
+
+@BRIEF.append
+def a_script_releases_a_lock_on_a_strong_table(nodes, spare):
+    make_strong(nodes[0])
+    release = ("if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end redis.call('DEL', KEYS[1]) redis.call('TIME')"
+               " local turn = redis.call('INCR', KEYS[2]) redis.call('PUBLISH', 'released', turn) return turn")
+    listener = Redis(nodes[0])
+    listener("SUBSCRIBE", "released")
+
+    def work(node):
+        redis, turns = Strong(node), []
+        name = redis("SCRIPT", "LOAD", release)
+        while len(turns) < 3:
+            has_lock = redis("SET", "lock", node.name, "NX")
+            turn = redis("EVALSHA", name, 2, "lock", "{lock}turns", node.name)
+            same(bool(turn), bool(has_lock))
+            turns += [turn] * bool(turn)
+        return turns
+    same(sorted(sum(together(work, nodes), [])), list(range(1, 10)))
+    same(sorted(int(listener.reply()[2]) for _ in range(9)), list(range(1, 10)))
+    redis = Strong(nodes[1])
+    redis("FUNCTION", "LOAD", "#!lua name=strong\nredis.register_function('length', function(keys) return #redis.call('GET', keys[1]) end)")
+    same(redis.pipeline(["MULTI"], ("SETRANGE", "lock", 99_999, "x"), ("FCALL", "length", 1, "lock"), ["EXEC"])[-1], [100_000] * 2)
+    for script in ["redis.call('DEL', '{lock}turns')", "redis.call('SELECT', 0) redis.call('DEL', KEYS[1])", "redis.call('KEYS', '*')",
+                   "redis.call('MOVE', KEYS[1], 0)", "redis.call('SORT', KEYS[1], 'BY', '*')", "while true do end", "no Lua",
+                   "for i = 1, 20 do redis.call('PUBLISH', 'c', redis.call('GET', KEYS[1])) end"]:
+        same((script, redis.error(("EVAL", script, 1, "lock"))), (script, "ERR"))
+    same(redis.error(("EVAL_RO", "redis.call('DEL', KEYS[1])", 1, "lock")), "ERR")
+    same(redis.error(("EVALSHA", "0" * 40, 1, "lock")), "NOSCRIPT")
+    same(redis.error(("EVAL", "return 1", 2, "a", "b")), "CROSSSLOT")
+    same(redis("EVAL_RO", "return redis.call('EXISTS', unpack(KEYS))", 2, "lock", "{lock}turns"), 2)
 
 
 @BRIEF.append

@@ -1,0 +1,175 @@
+"""What docs/cluster.md promises to operators: options, engines, and starts after an accident."""
+import glob
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from contextlib import ExitStack, contextmanager
+
+from cluster_nodes import ADMIN, PATIENCE_S, Member, Redis, eventually, free_port, together
+from cluster_promises import BRIEF, LONG, log_in, same, settle
+from cluster_strong import EVENTUAL, Strong, await_majority, make_strong, open_socket
+
+
+@contextmanager
+def members(count, command):
+    """Members of another cluster, on loopback. They do not run yet."""
+    with tempfile.TemporaryDirectory(prefix="cluster-faults-") as folder, ExitStack() as stack:
+        nodes = [Member(number, command, folder, False) for number in range(1, count + 1)]
+        for node in nodes:
+            stack.callback(node.kill)
+        yield nodes
+
+
+@contextmanager
+def shared_engine(program, payload):
+    """A server that an operator runs, and its address."""
+    port = free_port()
+    with tempfile.TemporaryDirectory(prefix="cluster-faults-") as folder:
+        with open(folder + "/conf", "w") as file:
+            file.write(f'listen: "127.0.0.1:{port}"\nmax_payload: {payload}\njetstream {{ store_dir: "{folder}" }}\n'
+                       "accounts { OURS { jetstream: enabled, users: [{user: ann, password: unspoken}] } }\n")
+        with subprocess.Popen([program, "-c", file.name], stderr=subprocess.PIPE, text=True) as engine:
+            try:
+                next(line for line in engine.stderr if "Server is ready" in line)
+                yield f"nats://ann:unspoken@127.0.0.1:{port}"
+            finally:
+                engine.kill()
+
+
+def gauge(node, name):
+    lines = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode().splitlines()
+    return next((int(line.split()[1]) for line in lines if line.startswith(f"needletail_cluster_{name} ")), None)
+
+
+def does_not_start(node, words):
+    same((node.process.wait(PATIENCE_S), words in node.log()), (1, True))
+
+
+@BRIEF.append
+def nodes_share_an_engine_and_make_all_tables_strong(nodes, spare):
+    binary, _, program = spare.command[:3]
+    with members(2, [binary, "--consistency", "strong", "--ttl", "10s"]) as (one, two), ExitStack() as engines:
+        small, fit = [engines.enter_context(shared_engine(program, payload)) for payload in ["1MB", "16MB"]]
+        does_not_start(one.start(None, "--engine", fit), "NEEDLETAIL_ENGINE")
+        one.environment["NEEDLETAIL_ENGINE"], two.environment["NEEDLETAIL_ENGINE"] = fit, small
+        one.start().wait_ready()
+        admin = log_in(one, "admin", ADMIN)
+        does_not_start(two.start(one), "max_payload")
+        does_not_start(two.start(one, "--engine", program), "--engine nats://")
+        two.environment = one.environment
+        two.start(one).wait_ready()
+        await_majority([one, two])
+        same(sorted(together(lambda node: node.redis("INCR", "n"), [one, two] * 3)), [1, 2, 3, 4, 5, 6])
+        same(one.expect(200, "PUT", "/v1/kv/k", b"1", admin).json["replicas"], 1)
+        for number in range(5):
+            two.expect(404, "GET", f"/new{number}/keys")
+            one.expect(201, "PUT", f"/new{number}/key/k", {"value": 1}, admin)
+            same(two.expect(200, "GET", f"/new{number}/keys").json, ["k"])
+        same(two.expect(200, "GET", "/new0").json["consistency"], "strong")
+        same(open_socket(two, admin)(op="get", table="none", key="k")["status"], 404)
+        one.expect(200, "PUT", "/loose", {"consistency": "eventual"}, admin)
+        eventually(lambda: two.ask("GET", "/membership?detail=1").json[f"{one.host}:{one.port}"]["leader"], "nobody leads")
+        same((os.path.exists(one.directory + "/engine"), "unspoken" in one.log() + two.log()), (False, False))
+        two.kill()
+        does_not_start(two.start(None, "--consistency", "eventual"), "--consistency strong")
+
+        # Without the engine, the node cannot know that a table is absent.
+        engines.close()
+        same(together(lambda ask: ask(), [
+            lambda: one.ask("GET", "/none/keys").status, lambda: one.ask("POST", "/none/keys", ["k"]).status,
+            lambda: one.ask("GET", "/none/key/k").status, lambda: one.ask("GET", "/v1/kv/k", None, admin).status,
+            lambda: open_socket(one, admin)(op="keys", table="none")["status"]]), [503] * 5)
+        one.expect(404, "GET", "/none/keys", headers=EVENTUAL)
+        one.expect(201, "PUT", "/loose/key/k", {"value": 1}, admin)
+
+
+@BRIEF.append
+def a_start_with_less_memory_evicts_nothing_of_a_strong_table(nodes, spare):
+    with members(1, [spare.command[0], "--eviction", "lru", "--quota-keys", "51"]) as (node,):
+        node.start().wait_ready()
+        make_strong(node)
+        ada = log_in(node, "ada")
+        node.expect(200, "POST", "/db9/store", {key: "x" * 1000 for key in range(50)}, ada)
+        Redis(node).pipeline(*[("SETRANGE", key, 50_000, "x") for key in range(1200)])
+        node.kill()
+        node.start(None, "--max-memory", "32MiB").wait_ready()
+        same((Strong(node)("DBSIZE"), node.redis("DBSIZE") < 1200), (50, True))
+        # The quota counts each record once, and a write that waits for the disk gets its reply.
+        same([node.ask("PUT", f"/db9/key/{key}", {"value": 1}, ada).status for key in "ab"], [201, 507])
+
+
+@LONG.append
+def a_flush_that_its_node_does_not_finish_reaches_the_others(nodes, spare):
+    def ask(node, *words):
+        return Redis(node).pipeline(("SELECT", 5), words)[1]
+    first, second, _ = nodes
+    for stop in [first.kill, first.drain]:
+        for part in range(30):
+            ask(first, "MSET", *[word for key in range(1000) for word in [f"{part}-{key}", 1]])
+        settle(nodes)
+        ask(first, "FLUSHDB")
+        stop()
+        ask(second, "SET", "9-999", "later")
+        first.start().wait_ready()
+        for node in nodes:
+            eventually(lambda: ask(node, "DBSIZE") == 1 and ask(node, "GET", "9-999") == "later",
+                       f"{node.name} keeps flushed keys, or has lost a later write")
+
+
+@LONG.append
+def a_node_that_stalls_again_and_again_becomes_ready_beside_a_dead_member(nodes, spare):
+    slow, _, dead = nodes
+    dead.kill()
+    slow.drain()
+    slow.start()
+
+    def is_ready():
+        slow.process.send_signal(signal.SIGSTOP)
+        time.sleep(1)
+        slow.process.send_signal(signal.SIGCONT)
+        time.sleep(0.5)
+        return slow.ask("GET", "/ready").status == 200
+    eventually(is_ready, "it waits for the dead member for ever")
+    dead.start().wait_ready()
+
+
+@LONG.append
+def a_node_catches_up_although_no_engine_has_what_it_missed(nodes, spare):
+    with members(3, spare.command[:3]) as three:
+        writer, _, late = three
+        for node in three:
+            node.start(None if node is writer else writer).wait_ready()
+        late.drain()
+        writer.redis("SET", "missed", 1)
+        eventually(lambda: gauge(writer, "sent_changes_total") and not gauge(writer, "pending_changes"), "nothing is stored")
+        # The node notes that with its next two syncs.
+        time.sleep(3)
+        for node in three:
+            node.kill()
+            shutil.rmtree(node.directory + "/engine")
+        together(lambda node: node.start().wait_ready(), [writer, late])
+        eventually(lambda: late.redis("GET", "missed") == "1", "the write does not arrive")
+
+
+@LONG.append
+def an_engine_with_damaged_files_is_replaced(nodes, spare):
+    first, second, sick = nodes
+    make_strong(first)
+    same(Strong(first)("INCR", "healed"), 1)
+    sick.drain()
+    shutil.rmtree(sick.directory + "/engine/streams")
+    with open(sick.directory + "/engine/streams", "w") as file:
+        file.write("no folder")
+    sick.start()
+    eventually(lambda: "gets its data from the others" in sick.log(), "the engine is not replaced")
+    eventually(lambda: len(open(sick.directory + "/engine/names").readlines()) == 1, "its former name still counts")
+    eventually(lambda: len(glob.glob(sick.directory + "/engine/streams/*/*/streams/*/msgs/*.blk")) >= 2
+               and gauge(sick, "engine_healthy"), "it gets no streams")
+    # Now a majority needs the new engine.
+    first.drain()
+    await_majority([second, sick])
+    same(Strong(sick)("INCR", "healed"), 2)
+    first.start().wait_ready()
