@@ -156,6 +156,12 @@ import Synchronization
         channel.count + message.count + 128
     }
 
+    /// Sends a published message to the subscribers on all shards.
+    func deliver(_ channel: [UInt8], _ message: [UInt8], isSharded: Bool) {
+        mergingBytes.add(shardCount * Self.publishedBytes(channel, message), ordering: .relaxed)
+        sendAll(.published(channel: channel, message: message, isSharded: isSharded))
+    }
+
     func sendAll(_ parcel: ForShard) {
         for shard in shardWakers.indices { send(parcel, to: shard) }
     }

@@ -56,10 +56,7 @@ extension ClusterThread {
         let message = from.takeBytes()
         let isSharded = from.takeFlag()
         if from.isWhole, !isCrowded {
-            exchange.mergingBytes.add(
-                exchange.shardCount * ClusterExchange.publishedBytes(channel, message),
-                ordering: .relaxed)
-            exchange.sendAll(.published(channel: channel, message: message, isSharded: isSharded))
+            exchange.deliver(channel, message, isSharded: isSharded)
         }
     }
 

@@ -37,8 +37,7 @@ extension Shard {
     }
 
     mutating func publishEverywhere(_ one: DraftedMessage) {
-        store.peers.exchange.sendAll(
-            .published(channel: one.channel, message: one.text, isSharded: one.isSharded))
+        store.peers.exchange.deliver(one.channel, one.text, isSharded: one.isSharded)
         store.peers.exchange.send(
             .published(channel: one.channel, message: one.text, isSharded: one.isSharded))
     }
