@@ -48,7 +48,7 @@ struct MemberForm {
     @inline(__always)
     func text(_ at: Int) -> (at: Int, count: Int) {
         let first = ground.u8(at)
-        return first < 240 ? (at + 1, first) : longText(at, first)
+        return first < 240 ? (at &+ 1, first) : longText(at, first)
     }
 
     @inline(never)
@@ -73,8 +73,8 @@ struct MemberForm {
         switch kind {
         case .hash:
             let value = text(at)
-            return value.at + value.count
-        case .sortedSet: return at + 1 + ground.u8(at)
+            return value.at &+ value.count
+        case .sortedSet: return at &+ 1 &+ ground.u8(at)
         default: return at
         }
     }
@@ -83,25 +83,38 @@ struct MemberForm {
     func find(
         _ name: UnsafeRawBufferPointer, from start: Int, to end: Int
     ) -> (at: Int, end: Int)? {
+        // Most commands spend their time here, so each kind gets a loop of its own.
+        switch kind {
+        case .hash: unsafe MemberForm(ground: ground, kind: .hash).search(name, start, end)
+        case .sortedSet:
+            unsafe MemberForm(ground: ground, kind: .sortedSet).search(name, start, end)
+        default: unsafe MemberForm(ground: ground, kind: .set).search(name, start, end)
+        }
+    }
+
+    @inline(__always)
+    private func search(
+        _ name: UnsafeRawBufferPointer, _ start: Int, _ end: Int
+    ) -> (at: Int, end: Int)? {
         let count = name.count
         // Names of one length often begin alike, so their ends are compared first.
+        // An empty name ends with its length, which is 0.
+        let last = count == 0 ? 0 : Int(unsafe name[count - 1])
         let tail = count < 8 ? 0 : unsafe Ground(reading: name).u64(count - 8)
         var at = start
         while at < end {
             let first = ground.u8(at)
-            if first == MemberForm.farMark {
-                let text = text(near(at))
-                if text.count == count, unsafe ground.isEqual(text.at, name) {
-                    return (at, at + MemberForm.farBytes)
-                }
-                at += MemberForm.farBytes
+            guard _fastPath(first < 240) else {
+                let (text, next) = (text(near(at)), self.end(at))
+                if text.count == count, unsafe ground.isEqual(text.at, name) { return (at, next) }
+                at = next
                 continue
             }
-            let text = first < 240 ? (at: at + 1, count: first) : longText(at, first)
-            let behind = text.at + text.count
+            let behind = at &+ 1 &+ first
             let next = self.end(behind: behind)
-            if text.count == count, count < 8 || ground.u64(behind - 8) == tail,
-                unsafe ground.isEqual(text.at, name)
+            if first == count,
+                count < 8 ? ground.u8(behind &- 1) == last : ground.u64(behind &- 8) == tail,
+                unsafe ground.isEqual(at &+ 1, name)
             {
                 return (at, next)
             }

@@ -34,6 +34,7 @@ public enum RESPNumber {
 
     /// Parses the whole text as C's `strtod` does: `1e3`, `inf`, `0x1p4`. Refuses NaN.
     public static func double(_ text: UnsafeRawBufferPointer) -> Double? {
+        if let whole = unsafe shortDigits(text) { return Double(whole) }
         guard let copy = unsafe terminated(text) else { return nil }
         defer { unsafe copy.deallocate() }
         var end: UnsafeMutablePointer<CChar>? = nil
@@ -41,6 +42,18 @@ public enum RESPNumber {
         let value = unsafe strtod(copy, &end)
         guard unsafe end == copy + text.count, !value.isNaN else { return nil }
         if errno == ERANGE, value.isInfinite || value == 0 { return nil }
+        return value
+    }
+
+    /// Up to fifteen digits, which a double holds exactly. Most scores need no `strtod`.
+    private static func shortDigits(_ text: UnsafeRawBufferPointer) -> Int? {
+        guard text.count > 0, text.count <= 15 else { return nil }
+        var value = 0
+        for place in 0..<text.count {
+            let digit = unsafe text[place] &- 0x30
+            guard digit < 10 else { return nil }
+            value = value &* 10 &+ Int(digit)
+        }
         return value
     }
 

@@ -28,6 +28,8 @@ extension Shard {
     private func distinctKeys(
         _ words: RESPWords, _ keys: Range<Int>, isDifference: Bool = false
     ) -> [Int] {
+        // To look at one set twice costs less than to compare the keys of every usual command.
+        if keys.count <= 2 { return Array(keys) }
         var seen = Set<[UInt8]>()
         return keys.filter { place in
             if isDifference, place == keys.lowerBound { return true }
