@@ -160,6 +160,12 @@ def fill_collections(client, start=0, suffix=b""):
         client.ask("HSET", b"hash" + suffix, *[word for member in members for word in (member, b"v")])
 
 
+def grow_ranking(client):
+    """Every step at which a sorted set grows on its way to a million members, and a tenth more."""
+    for first in range(0, 1_100_000, 100):
+        client.ask("ZADD", "ranking", *[w for n in range(first, first + 100) for w in (n * 7919 % 1_000_003, b"m:%d" % n)])
+
+
 def fill_pairs(client):
     """Two of each; half of their members are in both."""
     fill_collections(client)
@@ -233,6 +239,7 @@ ATTACKS = {
     "hgetall": (f"HGETALL, {MEMBERS:,} fields", fill_collections, pipeline(("HGETALL", "hash"))),
     "zrange": (f"ZRANGE 0 -1 WITHSCORES, {MEMBERS:,}", fill_collections,
                pipeline(("ZRANGE", "zset", 0, -1, "WITHSCORES"))),
+    "zadd": ("ZADD, until a sorted set has 1,100,000 members", nothing, grow_ranking),
     "zremrange": ("ZREMRANGEBYRANK of the middle half", fill_collections,
                   pipeline(("ZREMRANGEBYRANK", "zset", MEMBERS // 4, MEMBERS // 4 * 3))),
     "sunion": (f"SUNION of two sets of {MEMBERS:,}", fill_pairs, pipeline(("SUNION", "set", "set2"))),

@@ -23,6 +23,15 @@ return found
 """
 BRIEF = """redis.call('HSET', KEYS[1], ARGV[1], 'soon gone')
 return redis.call('HPEXPIRE', KEYS[1], ARGV[2], 'FIELDS', 1, ARGV[1])"""
+# Runs the commands of a JSON array, then loops or allocates for a while, or fails. Its writes stay in each case.
+SCRIPT = """
+for _, words in ipairs(cjson.decode(ARGV[1])) do redis.call(unpack(words)) end
+local kept = {}
+if ARGV[2] == 'loop' then for _ = 1, 200000 do end end
+if ARGV[2] == 'allocate' then for place = 1, 20 do kept[place] = string.rep('x', 10000 + place) end end
+if ARGV[2] == 'fail' then error('on purpose') end
+"""
+ENDINGS = ["end", "loop", "allocate", "fail"]
 
 
 def change(random, key, have):

@@ -3,6 +3,7 @@ import asyncio
 import signal
 import statistics
 import subprocess
+import sys
 import time
 
 from browser import ROOT, SHOTS, Browser
@@ -201,6 +202,9 @@ async def main():
                 chromium_plays_the_demo_of_the_landing_page,
                 chromium_shows_each_change_of_the_leaderboard_in_the_docs,
                 chromium_shows_the_status_board_in_two_windows]:
+            # Words on the command line choose tests by their names.
+            if not all(word in test.__name__ for word in sys.argv[1:]):
+                continue
             try:
                 await asyncio.wait_for(test(browser), 120)
                 report(name_of(test))
