@@ -401,6 +401,44 @@ import Wire
         #expect(server.answers)
     }
 
+    @Test func `one SCAN finds all keys of a small database, on whichever shards`() throws {
+        let server = try NodeShape(io: .epoll, shards: 4).start()
+        let redis = try RESPCaller(server)
+        let keys = ["a", "b", "c", "d", "e", "f"]
+        for key in keys { #expect(try redis.ask("SET", key, "1") == "OK") }
+        let words = try redis.ask("SCAN", "0").split { "[ ]".contains($0) }
+        #expect(words.map(String.init).sorted() == ["0"] + keys)
+        #expect(try redis.ask("SCAN", "0", "MATCH", "e") == "[0 [e]]")
+        #expect(try redis.ask("SCAN", "0", "COUNT", "0") == "-ERR syntax error")
+        #expect(server.answers)
+    }
+
+    @Test func `a range of names is found where the scores rise with the names`() throws {
+        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let redis = try RESPCaller(server)
+        #expect(try redis.ask("ZADD", "z", "1", "a", "002", "b", "3", "c", "4", "d") == "4")
+        #expect(try redis.ask("ZRANGE", "z", "[b", "[c", "BYLEX") == "[b c]")
+        #expect(try redis.ask("ZRANGE", "z", "(b", "(e", "BYLEX") == "[c d]")
+        #expect(server.answers)
+    }
+
+    @Test func `a script in a MULTI is known from its turn on, and may use any key`() throws {
+        let server = try NodeShape(io: .epoll, shards: 2).start()
+        let redis = try RESPCaller(server)
+        let text = "return redis.call('INCR', 'undeclared')"
+        let name = try redis.ask("SCRIPT", "LOAD", text)
+        for (loading, replies) in [
+            (["EVAL", text, "0"], "[[0] 1 2]"), (["SCRIPT", "LOAD", text], "[[0] \(name) 3]"),
+        ] {
+            _ = try redis.ask("SCRIPT", "FLUSH")
+            for words in [["MULTI"], ["SCRIPT", "EXISTS", name], loading, ["EVALSHA", name, "0"]] {
+                _ = try redis.ask(words)
+            }
+            #expect(try redis.ask("EXEC") == replies)
+        }
+        #expect(server.answers)
+    }
+
     /// What `CLIENT TRACKING` promises, whoever changes the key and on whichever shard it is.
     @Test(arguments: NodeShape.few)
     func `a client that keeps what it reads is told when it changes`(_ shape: NodeShape) throws {
@@ -417,6 +455,8 @@ import Wire
             #expect(try writer.ask("SET", key, "1") == "OK")
             #expect(RESPCaller.text(try reader.hear()) == ">invalidate [\(key)]")
         }
+        #expect(try reader.ask("CLIENT", "TRACKING", "ON") == "OK")
+        #expect(try reader.ask("GET", "web") == "nil")
         let alice = Caller(try server.connect(), try server.token("alice", "hers"))
         expect(201, try alice.put("/key/web", "1"))
         #expect(RESPCaller.text(try reader.hear()) == ">invalidate [web]")
@@ -434,8 +474,10 @@ import Wire
         #expect(try writer.ask("SET", "other", "3") == "OK")
         #expect(try writer.ask("SET", "user:1", "3") == "OK")
         #expect(RESPCaller.text(try reader.hear()) == ">invalidate [user:1]")
-        #expect(
-            try reader.ask("CLIENT", "TRACKING", "ON", "REDIRECT", "1").hasPrefix("-ERR REDIRECT"))
+        // A further prefix does not replace the first.
+        #expect(try reader.ask("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "item:") == "OK")
+        #expect(try writer.ask("SET", "user:2", "3") == "OK")
+        #expect(RESPCaller.text(try reader.hear()) == ">invalidate [user:2]")
     }
 
     @Test func `prefixes that thousands of clients track take memory for clients only`() throws {

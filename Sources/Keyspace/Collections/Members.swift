@@ -172,15 +172,31 @@ public struct Members {
         return unsafe rank(MemberTree.Probe(key: key, name: nothing))
     }
 
-    /// How many members come before a name, assuming equal scores. `orAt` includes the member of
-    /// that name.
+    /// How many members come before a name, assuming that the names are in order. `orAt` includes
+    /// the member of that name.
     public func count(before name: UnsafeRawBufferPointer, orAt: Bool) -> Int {
         guard count > 0 else { return 0 }
         let score = member(at: 0).score
-        let before = unsafe rank(MemberTree.ordered(score, name))
+        let before =
+            unsafe score == member(at: count - 1).score
+            ? rank(MemberTree.ordered(score, name)) : bisect(name)
         guard orAt, before < count, unsafe compareNames(member(at: before).name, name) == 0
         else { return before }
         return before + 1
+    }
+
+    /// The rank of the first member that does not come before a name, whatever the scores are.
+    private func bisect(_ name: UnsafeRawBufferPointer) -> Int {
+        var (low, high) = (0, count)
+        while low < high {
+            let middle = (low + high) / 2
+            if unsafe compareNames(member(at: middle).name, name) < 0 {
+                low = middle + 1
+            } else {
+                high = middle
+            }
+        }
+        return low
     }
 
     public func rank(of name: UnsafeRawBufferPointer) -> Int? {

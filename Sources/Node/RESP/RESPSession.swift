@@ -126,6 +126,8 @@ enum PartStep: UInt8 {
 
     /// Whether this client may run commands that need authentication.
     var isServed: Bool { isTrusted || context.asker.isSignedIn }
+    /// The reply to CLIENT GETREDIR.
+    var shownRedirect: Int64 { tracking.map { Int64($0.options.redirect) } ?? -1 }
     var isSubscribed: Bool { subscriptionCount > 0 }
     var subscriptionCount: Int { channels.count + patterns.count + shardedChannels.count }
 }

@@ -33,7 +33,7 @@ extension Shard {
             unsafe state.pointee.out.ok()
         case "setinfo": unsafe setInfo(session, words, into: &state.pointee.out)
         case "getredir":
-            unsafe state.pointee.out.integer(session.pointee.tracking == nil ? -1 : 0)
+            unsafe state.pointee.out.integer(session.pointee.shownRedirect)
         case "tracking": unsafe track(line, session, words, into: &state.pointee.out)
         case "caching": unsafe cache(session, words, into: &state.pointee.out)
         case "trackinginfo": unsafe trackingInfo(session, into: &state.pointee.out)
@@ -118,7 +118,7 @@ extension Shard {
         if unsafe session.pointee.isPaused { flags += "b" }
         if queued >= 0 { flags += "x" }
         if let tracking = unsafe session.pointee.tracking {
-            flags += tracking.mode == .broadcast ? "tB" : "t"
+            flags += tracking.options.mode == .broadcast ? "tB" : "t"
         }
         text += " flags=\(flags.isEmpty ? "N" : flags)"
         text += " db=\(unsafe session.pointee.context.database)"
@@ -133,7 +133,7 @@ extension Shard {
         text += " cmd=\(command.rawValue)"
         if hasSubcommands { text += "|\(unsafe session.pointee.lastSubcommand)" }
         text += " user=\(user)"
-        text += " redir=\(unsafe session.pointee.tracking == nil ? -1 : 0)"
+        text += " redir=\(unsafe session.pointee.shownRedirect)"
         text += " resp=\(unsafe session.pointee.context.version)"
         text += " lib-name=\(unsafe String(decoding: session.pointee.libName, as: UTF8.self))"
         text += " lib-ver=\(unsafe String(decoding: session.pointee.libVersion, as: UTF8.self))"

@@ -385,7 +385,10 @@ extension Shard {
         case .info: return asksForDatabases(words) ? .many : .here
         case .scan:
             guard words.count > 1 else { return .here }
-            let shard = unsafe ScanCursor(words[1])?.shard ?? number
+            let cursor = unsafe ScanCursor(words[1])
+            // Each shard gets a copy of the words, and the three options need only eight.
+            if cursor == .end, words.count <= 8 { return .many }
+            let shard = cursor?.shard ?? number
             let target = unsafe min(shard, state.pointee.shardCount - 1)
             return target == number ? .here : .shard(target)
         case .object:

@@ -50,6 +50,7 @@ extension Shard {
                 return unsafe sendSplit(transaction, facts, context, words)
             }
             return unsafe answered(transaction, number, joined(transaction, facts, context, words))
+        case .scan: return unsafe sendFirstScan(transaction, number, facts, context, words)
         case .info: return unsafe sendInfo(transaction, number, facts, context, words)
         case .client: return unsafe sendClients(transaction, number, facts, context, words)
         case .randomkey:
@@ -188,6 +189,41 @@ extension Shard {
             }
             return Array(":\(sum)\r\n".utf8)
         }
+    }
+
+    // MARK: SCAN
+
+    /// With this many keys, the first reply to SCAN takes in no further shard.
+    private static var joinedKeysMax: Int { 1024 }
+
+    /// `SCAN 0` asks all shards, because programs expect all keys of a small database at once.
+    private mutating func sendFirstScan(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
+    ) -> Bool {
+        if unsafe transaction.pointee.step == 0 {
+            unsafe transaction.pointee.parts = unsafe (0..<state.pointee.shardCount).map {
+                RESPTransaction.Part(shard: $0, words: Array(0..<words.count))
+            }
+            unsafe transaction.pointee.step = 1
+            return unsafe sendSplit(transaction, facts, context, words)
+        }
+        if let error = unsafe firstError(transaction) {
+            return unsafe answered(transaction, number, error)
+        }
+        var cursor: [UInt8] = []
+        var keys: [[UInt8]] = []
+        for part in unsafe transaction.pointee.parts {
+            // These are the cursor, the head of the array, and the keys.
+            let elements = unsafe part.reply.withUnsafeBytes { unsafe ReplyText.elements($0) }
+            cursor = elements.first ?? []
+            keys += elements.dropFirst(2)
+            let next = unsafe cursor.withUnsafeBytes { unsafe ReplyText.bulkNumber($0) }
+            guard next == ScanCursor(shard: part.shard + 1).text, keys.count < Self.joinedKeysMax
+            else { break }
+        }
+        let head = Array("*2\r\n".utf8) + cursor + Array("*\(keys.count)\r\n".utf8)
+        return unsafe answered(transaction, number, head + keys.joined())
     }
 
     // MARK: INFO

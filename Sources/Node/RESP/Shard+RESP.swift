@@ -46,13 +46,19 @@ extension Shard {
                     asker: isTrusted ? .defaultUser : .nobody),
                 isTrusted: isTrusted, address: peer?.text ?? "?:0",
                 local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: turn.nowMs))
-        unsafe setLimits(&session.pointee, allowsInline: allowsInline)
+        unsafe session.pointee.limits.allowsInline = allowsInline
+        unsafe applyLogin(line, &session.pointee)
         unsafe state.pointee.sessions.append(line.number)
         return unsafe session
     }
 
-    /// Sets what a client may send. The limits are stricter for a client that is not authenticated.
-    mutating func setLimits(_ session: inout RESPSession, allowsInline: Bool) {
+    /// Sets what a client may send, and who may redirect notifications to it. Both depend on its user.
+    mutating func applyLogin(_ line: Line, _ session: inout RESPSession) {
+        let (id, user) = (session.id, session.context.asker.principal)
+        let place =
+            session.isServed ? ClientPlace(shard: number, line: line.number, user: user) : nil
+        unsafe state.pointee.desk.clients.withLock { $0[id] = place }
+        let allowsInline = session.limits.allowsInline
         session.limits = session.isServed ? RESPLimits() : RESPLimits.stranger
         session.limits.allowsInline = allowsInline
         if session.isServed { session.limits.bulkBytesMax = settings.valueBytesMax }
@@ -61,6 +67,8 @@ extension Shard {
     mutating func endSession(_ line: Line) {
         guard let session = unsafe line.resp else { return }
         dropArrivingCommand(line)
+        let id = unsafe session.pointee.id
+        unsafe self.state.pointee.desk.clients.withLock { $0[id] = nil }
         unsafe stopTracking(line, session)
         unsafe stopMonitoring(line, session)
         unsafe dropSubscriptions(session)

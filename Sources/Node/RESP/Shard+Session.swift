@@ -16,6 +16,9 @@ extension Shard {
             unsafe session.pointee.readsLocally = facts.command == .readonly
             unsafe state.pointee.out.ok()
         case .quit:
+            // The session lives on until the client closes, but it can receive nothing more.
+            let id = unsafe session.pointee.id
+            unsafe self.state.pointee.desk.clients.withLock { $0[id] = nil }
             unsafe state.pointee.out.ok()
             line.flags.insert(.closeAfterReply)
         case .reset: unsafe reset(line, session, into: &state.pointee.out)
@@ -60,8 +63,7 @@ extension Shard {
             unsafe session.pointee.isTrusted ? .defaultUser : .nobody
         unsafe session.pointee.context.database = 0
         if let table = databaseTable(0) { unsafe session.pointee.context.table = table }
-        unsafe setLimits(
-            &session.pointee, allowsInline: session.pointee.limits.allowsInline)
+        unsafe applyLogin(line, &session.pointee)
         out.version = 2
         out.simple("RESET")
     }
@@ -108,7 +110,7 @@ extension Shard {
         unsafe session.pointee.apiKeyEndsAtMs = credential(of: caller).endsAtMs
         unsafe session.pointee.context.table = table
         unsafe session.pointee.context.database = 0
-        unsafe setLimits(&session.pointee, allowsInline: session.pointee.limits.allowsInline)
+        unsafe applyLogin(line, &session.pointee)
         out.ok()
     }
 
@@ -203,8 +205,7 @@ extension Shard {
             // An account alone gives no right to those records.
             unsafe session.pointee.context.asker =
                 unsafe session.pointee.isTrusted ? caller.asker.adding(.ownerless) : caller.asker
-            unsafe setLimits(
-                &session.pointee, allowsInline: session.pointee.limits.allowsInline)
+            unsafe applyLogin(line, &session.pointee)
             if let hello {
                 unsafe greet(session, version: hello.version, name: hello.name)
             } else {

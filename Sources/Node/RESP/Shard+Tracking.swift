@@ -3,31 +3,11 @@ import Machine
 import Synchronization
 import Wire
 
-/// The options that a client gave to CLIENT TRACKING.
-struct ClientTracking {
-    enum Mode { case reads, optIn, optOut, broadcast }
-
-    /// For all prefixes of a connection together.
-    static let prefixBytesMax = 4096
-    /// Memory for a prefix besides its bytes.
-    static let prefixOwnBytes = 64
-
-    var mode = Mode.reads
-    var hasNoLoop = false
-    /// The client is notified only of keys with one of these prefixes; empty: of all keys.
-    var prefixes: [[UInt8]] = []
-    /// Client memory that the prefixes take.
-    var heldBytes: HeldBytes? = nil
-
-    func wants(_ key: [UInt8]) -> Bool {
-        prefixes.isEmpty || prefixes.contains { key.starts(with: $0) }
-    }
-}
-
 /// Keys whose values changed in one turn of a shard.
 struct InvalidatedKeys {
     struct Entry {
         let key: [UInt8]
+        let hash: UInt64
         let table: TableNumber
         let owner: RecordOwner
     }
@@ -35,9 +15,11 @@ struct InvalidatedKeys {
     /// Past this number, clients are told to forget everything.
     static let keysMax = 256
 
-    private(set) var entries: [Entry] = []
+    var entries: [Entry] = []
     /// Clients must forget everything.
     private(set) var isAll = false
+    /// The one connection that these keys are redirected to; nil: they are for all that track them.
+    var receiver: (id: UInt64, place: ClientPlace)? = nil
 
     var isEmpty: Bool { entries.isEmpty && !isAll }
 
@@ -47,7 +29,7 @@ struct InvalidatedKeys {
         return all
     }()
 
-    mutating func append(_ change: Change) {
+    mutating func append(_ change: Change, hash: UInt64) {
         if isAll { return }
         if entries.count == Self.keysMax {
             isAll = true
@@ -55,7 +37,7 @@ struct InvalidatedKeys {
         } else {
             unsafe entries.append(
                 Entry(
-                    key: Array(change.record.key), table: change.table,
+                    key: Array(change.record.key), hash: hash, table: change.table,
                     owner: change.record.owner))
         }
     }
@@ -77,11 +59,9 @@ private final class InvalidatedBox: Sendable {
 
 /// CLIENT TRACKING: clients that cache what they read are notified when it changes.
 ///
-/// A client that tracks is notified of every changed key that it may read, in any database and in
-/// any tracking mode. A server may always invalidate more than a client has read, so the node does
-/// not store who has read which key. Reads cost nothing, and memory is needed only for the changes
-/// of one turn. The notification leaves at the end of the turn, after all replies made before the
-/// change.
+/// Every shard learns of every changed key, and the shard of a connection remembers which keys
+/// that client has read. The notification leaves at the end of the turn, after all replies made
+/// before the change.
 extension Shard {
     /// Checked at every write, so it must stay a single load.
     @inline(__always)
@@ -92,9 +72,57 @@ extension Shard {
         let isDatabase = (0..<Int64(RESPDatabases.count)).contains {
             store.tables.number(ofDatabase: $0) == change.table
         }
+        guard isDatabase else { return }
         let resp = unsafe resp
-        if isDatabase { unsafe resp.pointee.invalidated.append(change) }
+        unsafe resp.pointee.invalidated.append(change, hash: trackedHash(change.record.key))
     }
+
+    /// A notification names no database, so equal keys of all databases count as one.
+    private func trackedHash(_ key: UnsafeRawBufferPointer) -> UInt64 {
+        unsafe store.keyspace.hashing.hash(0, key)
+    }
+
+    // MARK: Reads
+
+    /// Remembers the keys that a command or a transaction is about to read.
+    func trackReads(
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+    ) {
+        guard let tracking = unsafe session.pointee.tracking, facts.command != .client,
+            facts.command != .multi
+        else { return }
+        if let queue = unsafe session.pointee.queue, facts.command != .discard {
+            guard facts.command == .exec else { return }
+            // CLIENT CACHING may be one of the queued commands.
+            let mayCache = queue.entries.contains { $0.facts.command == .client }
+            for number in queue.entries.indices where mayCache || tracking.cachesNext {
+                queue.withWords(number) { remember(queue.entries[number].facts, $0, tracking) }
+            }
+        } else if tracking.cachesNext {
+            remember(facts, words, tracking)
+        }
+        tracking.hasException = false
+    }
+
+    /// The same for a command of a script, whose reply has this ticket.
+    @inline(never)
+    mutating func trackReads(ofScript ticket: UInt64, _ facts: CommandFacts, _ words: RESPWords) {
+        guard let index = connection(of: ticket), let session = unsafe transport.line(index).resp,
+            let tracking = unsafe session.pointee.tracking
+        else { return }
+        remember(facts, words, tracking)
+    }
+
+    private func remember(_ facts: CommandFacts, _ words: RESPWords, _ tracking: ClientTracking) {
+        guard facts.flags.contains(.readonly), !facts.command.runsScript, !tracking.wantsAll
+        else { return }
+        guard words.count <= ClientTracking.keysMax else { return tracking.wantAll() }
+        for place in facts.keys(words) where unsafe words[place].count <= Key.bytesMax {
+            tracking.remember(unsafe trackedHash(words[place]))
+        }
+    }
+
+    // MARK: Notifications
 
     /// An admin has changed who may read what. A client may have cached that a key does not exist
     /// because it could not read the record, so this shard's clients must forget everything.
@@ -110,43 +138,107 @@ extension Shard {
         unsafe resp.pointee.invalidated = InvalidatedKeys()
         let box = InvalidatedBox(keys)
         for shard in unsafe 0..<state.pointee.shardCount where shard != number {
-            var message = unsafe Message.Invalidated(
-                keys: Unmanaged.passRetained(box).toOpaque())
-            unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0, to: shard) }
+            post(box, to: shard)
         }
         send(keys)
     }
 
+    private mutating func post(_ box: InvalidatedBox, to shard: Int) {
+        var message = unsafe Message.Invalidated(keys: Unmanaged.passRetained(box).toOpaque())
+        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0, to: shard) }
+    }
+
     mutating func receiveInvalidated(_ message: UnsafeRawBufferPointer) {
-        let keys = unsafe message.load(as: Message.Invalidated.self).keys
-        send(unsafe Unmanaged<InvalidatedBox>.fromOpaque(keys).takeRetainedValue().keys)
+        let box = unsafe message.load(as: Message.Invalidated.self).keys
+        let keys = unsafe Unmanaged<InvalidatedBox>.fromOpaque(box).takeRetainedValue().keys
+        if keys.receiver == nil { send(keys) } else { deliverRedirected(keys) }
     }
 
     private mutating func send(_ invalidated: InvalidatedKeys) {
         let trackers = unsafe resp.pointee.trackers
         for index in trackers {
-            // A RESP2 client could not tell the notification from a reply.
-            guard let session = unsafe transport.line(index).resp,
-                unsafe session.pointee.context.version == 3,
-                let tracking = unsafe session.pointee.tracking
+            let line = transport.line(index)
+            guard let session = unsafe line.resp, let tracking = unsafe session.pointee.tracking,
+                tracking.mayHaveCached
             else { continue }
-            let asker = unsafe session.pointee.context.asker
-            // A client that may not read a record must not learn that it changed.
-            let keys = invalidated.entries.filter { entry in
-                unsafe tracking.wants(entry.key)
-                    && entry.key.withUnsafeBytes { key in
-                        unsafe reading(entry.table, asker).covers(key, of: entry.owner)
-                    }
+            let context = unsafe session.pointee.context
+            // A read that is remembered and not yet answered may see the new value. Its key must
+            // stay, or the client would miss the next change.
+            let isReading =
+                line.input.count > 0
+                || !line.flags.isDisjoint(with: [.defersReplies, .servesManyKeys])
+            var keys = invalidated
+            keys.entries = []
+            for entry in invalidated.entries where tracking.wants(entry.key, hash: entry.hash) {
+                // A client that may not read a record must not learn that it changed.
+                let mayRead = unsafe entry.key.withUnsafeBytes { key in
+                    unsafe reading(entry.table, context.asker).covers(key, of: entry.owner)
+                }
+                guard mayRead else { continue }
+                keys.entries.append(entry)
+                if !isReading { tracking.forget(entry.hash) }
             }
-            guard invalidated.isAll || !keys.isEmpty else { continue }
-            push(to: transport.line(index)) { out in
-                out.push(2)
-                out.bulk("invalidate")
-                if invalidated.isAll { return out.null() }
-                out.array(keys.count)
-                for entry in keys { unsafe entry.key.withUnsafeBytes { unsafe out.bulk($0) } }
+            if keys.isEmpty { continue }
+            if keys.isAll, !isReading { tracking.forgetAll() }
+            if tracking.options.redirect != 0 {
+                redirect(keys, of: line, tracking, context)
+            } else if context.version == 3 {
+                // A RESP2 client could not tell the notification from a reply.
+                push(to: line) { Self.write(keys, into: &$0) }
             }
         }
+    }
+
+    private static func write(_ keys: InvalidatedKeys, into out: inout RESPWriter) {
+        if out.version == 3 {
+            out.push(2)
+            out.bulk("invalidate")
+        } else {
+            out.push(3)
+            out.bulk("message")
+            out.bulk("__redis__:invalidate")
+        }
+        if keys.isAll { return out.null() }
+        out.array(keys.entries.count)
+        for entry in keys.entries { unsafe entry.key.withUnsafeBytes { unsafe out.bulk($0) } }
+    }
+
+    // MARK: REDIRECT
+
+    /// Finds a connection of the same user. A client must not send anything to other users.
+    private func ownClient(_ id: UInt64, of asker: Asker) -> ClientPlace? {
+        let place = unsafe state.pointee.desk.clients.withLock { $0[id] }
+        return place?.user == asker.principal ? place : nil
+    }
+
+    private mutating func redirect(
+        _ keys: InvalidatedKeys, of line: Line, _ tracking: ClientTracking, _ context: RESPContext
+    ) {
+        let id = tracking.options.redirect
+        guard let place = ownClient(id, of: context.asker) else {
+            tracking.isRedirectBroken = true
+            guard context.version == 3 else { return }
+            return push(to: line) { out in
+                out.push(2)
+                out.bulk("tracking-redir-broken")
+                out.integer(Int64(id))
+            }
+        }
+        var keys = keys
+        keys.receiver = (id, place)
+        if place.shard == number { return deliverRedirected(keys) }
+        post(InvalidatedBox(keys), to: place.shard)
+    }
+
+    private mutating func deliverRedirected(_ keys: InvalidatedKeys) {
+        guard let (id, place) = keys.receiver else { return }
+        let line = transport.line(place.line)
+        // The connection may have closed or changed its user while the keys were in the mailbox.
+        guard let session = unsafe line.resp, unsafe session.pointee.id == id,
+            unsafe session.pointee.context.asker.principal == place.user,
+            unsafe session.pointee.context.version == 3 || session.pointee.isSubscribed
+        else { return }
+        push(to: line) { Self.write(keys, into: &$0) }
     }
 
     // MARK: Commands
@@ -157,38 +249,40 @@ extension Shard {
     ) {
         let isOn = unsafe words[2].isOption("on")
         guard unsafe isOn || words[2].isOption("off") else { return out.error(Self.syntaxError) }
-        guard var options = tracking(words, into: &out) else { return }
+        let asker = unsafe session.pointee.context.asker
+        guard var options = trackingOptions(words, asker, into: &out) else { return }
         guard isOn else {
             unsafe stopTracking(line, session)
             return out.ok()
         }
-        if let before = unsafe session.pointee.tracking {
-            guard (before.mode == .broadcast) == (options.mode == .broadcast) else {
+        let before = unsafe session.pointee.tracking
+        if let earlier = before?.options {
+            guard (earlier.mode == .broadcast) == (options.mode == .broadcast) else {
                 return out.error(
                     "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a different mode."
                 )
             }
+            let known = Set(earlier.prefixes)
+            options.prefixes = earlier.prefixes + options.prefixes.filter { !known.contains($0) }
         }
-        let bytes = options.prefixes.reduce(0) { $0 + $1.count + ClientTracking.prefixOwnBytes }
-        // The prefixes replace the earlier ones.
-        let held = unsafe session.pointee.tracking?.heldBytes ?? HeldBytes(countedIn: state)
-        let more = bytes - held.count
-        if more > 0 {
-            dropUnusedTexts(for: more)
-            guard held.grow(by: more) else {
-                callForRoom()
-                return out.error(Self.outOfRoom)
-            }
-        } else {
-            held.shrink(by: -more)
+        guard
+            options.prefixes.joined().count + options.prefixes.count
+                <= TrackingOptions.prefixBytesMax
+        else { return out.error("ERR The prefixes are too long") }
+        let tracking = unsafe before ?? ClientTracking(heldBy: HeldBytes(countedIn: state))
+        dropUnusedTexts(for: options.bytes)
+        guard tracking.adopt(options) else {
+            callForRoom()
+            return out.error(Self.outOfRoom)
         }
-        options.heldBytes = held
-        if unsafe session.pointee.tracking == nil {
+        if before == nil {
+            // The reads of a transaction are remembered when it begins, which is too early here.
+            if unsafe session.pointee.lastCommand == .exec { tracking.wantAll() }
+            unsafe session.pointee.tracking = tracking
             let resp = unsafe resp
             unsafe resp.pointee.trackers.insert(line.number)
-            unsafe state.pointee.trackers.add(1, ordering: .sequentiallyConsistent)
+            countTrackers(1)
         }
-        unsafe session.pointee.tracking = options
         out.ok()
     }
 
@@ -197,15 +291,25 @@ extension Shard {
         unsafe session.pointee.tracking = nil
         let resp = unsafe resp
         unsafe resp.pointee.trackers.remove(line.number)
-        unsafe state.pointee.trackers.subtract(1, ordering: .relaxed)
+        countTrackers(-1)
+    }
+
+    /// The lock keeps the flag in step with the count when two shards change them at once.
+    private func countTrackers(_ change: Int) {
+        let state = unsafe state
+        let desk = unsafe state.pointee.desk
+        desk.clients.withLock { _ in
+            let count = unsafe state.pointee.trackers.add(change, ordering: .sequentiallyConsistent)
+            desk.set(.trackers, count.newValue > 0)
+        }
     }
 
     /// Parses the options after ON or OFF. nil: they are invalid, and the error has been written.
-    private mutating func tracking(
-        _ words: RESPWords, into out: inout RESPWriter
-    ) -> ClientTracking? {
-        var tracking = ClientTracking()
-        var modes: [ClientTracking.Mode] = []
+    private mutating func trackingOptions(
+        _ words: RESPWords, _ asker: Asker, into out: inout RESPWriter
+    ) -> TrackingOptions? {
+        var tracking = TrackingOptions()
+        var modes: [TrackingOptions.Mode] = []
         var place = 3
         while place < words.count {
             let word = unsafe words[place]
@@ -222,9 +326,13 @@ extension Shard {
                 unsafe tracking.prefixes.append(Array(words[place]))
                 place += 1
             } else if unsafe word.isOption("redirect"), place < words.count {
-                out.error(
-                    "ERR REDIRECT is not supported: a RESP3 connection gets its own notifications")
-                return nil
+                guard let id = unsafe integer(words[place], into: &out) else { return nil }
+                guard id > 0, ownClient(UInt64(id), of: asker) != nil else {
+                    out.error("ERR The client ID you want redirect to does not exist")
+                    return nil
+                }
+                tracking.redirect = UInt64(id)
+                place += 1
             } else {
                 out.error(Self.syntaxError)
                 return nil
@@ -243,34 +351,30 @@ extension Shard {
             out.error("ERR PREFIX option requires BCAST mode to be enabled")
             return nil
         }
-        guard
-            tracking.prefixes.joined().count + tracking.prefixes.count
-                <= ClientTracking.prefixBytesMax
-        else {
-            out.error("ERR The prefixes are too long")
-            return nil
-        }
+        if tracking.mode == .broadcast, tracking.prefixes.isEmpty { tracking.prefixes = [[]] }
         return tracking
     }
 
-    /// CLIENT CACHING selects the reads that are tracked. It has no effect here: clients are
-    /// notified of all changes anyway.
+    /// CLIENT CACHING says whether the next command's reads are tracked.
     mutating func cache(
         _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
-        let mode = unsafe session.pointee.tracking?.mode
+        let tracking = unsafe session.pointee.tracking
+        let mode = tracking?.options.mode
         guard mode == .optIn || mode == .optOut else {
             return out.error(
                 "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled"
             )
         }
-        if unsafe words[2].isOption("yes") {
-            if mode == .optIn { return out.ok() }
+        if unsafe words[2].isOption(mode == .optIn ? "yes" : "no") {
+            // Inside a transaction the exception must not reach the command after EXEC.
+            tracking?.hasException = unsafe session.pointee.lastCommand != .exec
+            out.ok()
+        } else if unsafe words[2].isOption("yes") {
             out.error(
                 "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.")
         } else if unsafe words[2].isOption("no") {
-            if mode == .optOut { return out.ok() }
             out.error(
                 "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.")
         } else {
@@ -283,21 +387,25 @@ extension Shard {
     ) {
         let tracking = unsafe session.pointee.tracking
         var flags: [String] = [tracking == nil ? "off" : "on"]
-        switch tracking?.mode {
+        switch tracking?.options.mode {
         case .broadcast: flags.append("bcast")
         case .optIn: flags.append("optin")
         case .optOut: flags.append("optout")
         case .reads, nil: break
         }
-        if tracking?.hasNoLoop == true { flags.append("noloop") }
+        if let tracking, tracking.hasException {
+            flags.append(tracking.cachesNext ? "caching-yes" : "caching-no")
+        }
+        if tracking?.options.hasNoLoop == true { flags.append("noloop") }
+        if tracking?.isRedirectBroken == true { flags.append("broken_redirect") }
         out.map(3)
         out.bulk("flags")
         out.set(flags.count)
         for flag in flags { out.bulk(flag) }
         out.bulk("redirect")
-        out.integer(tracking == nil ? -1 : 0)
+        out.integer(unsafe session.pointee.shownRedirect)
         out.bulk("prefixes")
-        let prefixes = tracking?.prefixes ?? []
+        let prefixes = tracking?.options.prefixes ?? []
         out.array(prefixes.count)
         for prefix in prefixes { unsafe prefix.withUnsafeBytes { unsafe out.bulk($0) } }
     }

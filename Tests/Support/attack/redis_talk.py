@@ -27,7 +27,7 @@ FILLERS = [[b"HSET", b"c", *(word for name in STRINGS for word in (name, b"1"))]
            [b"ZADD", b"{t}y", *(word for name in STRINGS for word in (b"1", name))],
            [b"HPEXPIRE", b"c", b"3", b"FIELDS", b"8", *STRINGS[:8]]]
 
-MESSAGES = (b"message", b"pmessage", b"smessage", b"invalidate")
+MESSAGES = (b"message", b"pmessage", b"smessage", b"invalidate", b"tracking-redir-broken")
 CONFIRMED = {b"subscribe": "channels", b"unsubscribe": "channels", b"psubscribe": "patterns",
              b"punsubscribe": "patterns", b"ssubscribe": "shard_channels", b"sunsubscribe": "shard_channels"}
 # They hash a password for a tenth of a second, each time, or wait for something that does not come.

@@ -147,9 +147,18 @@ extension Shard {
     mutating func locksDeclaredKeys(
         _ facts: CommandFacts, _ words: RESPWords, isAlone: Bool
     ) -> Bool {
-        guard Self.mistakeInKeyCount(facts.command, words) == nil,
-            case .success(let found) = findScript(facts.command, words)
-        else { return true }
+        guard Self.mistakeInKeyCount(facts.command, words) == nil else { return true }
+        if !isAlone, facts.command == .eval || facts.command == .evalRO {
+            // SCRIPT EXISTS must not know the script before it runs, and it may never run.
+            guard unsafe words[1].count <= ScriptLimits.textBytesMax else { return true }
+            let bytes = unsafe Array(words[1])
+            guard case .success(let header) = ScriptHeader.read(bytes) else { return true }
+            let name = ScriptMachine.name(of: bytes)
+            let known = unsafe state.pointee.scripts.texts.withLock { $0.find(name) }
+            return (known ?? ScriptText(name, bytes, header)).declaresKeys
+        }
+        // An earlier command of the same MULTI may load the script.
+        guard case .success(let found) = findScript(facts.command, words) else { return isAlone }
         if found.text.declaresKeys { return true }
         return isAlone && (!found.mayWrite || !facts.command.mayWriteByScript)
     }
@@ -232,6 +241,10 @@ extension Shard {
                 case .command(let facts):
                     if unsafe state.pointee.desk.care.contains(.monitors) {
                         showToMonitors(facts, run.machine.words, run.context, from: "lua")
+                    }
+                    if hasTrackers {
+                        let ticket = unsafe transaction.pointee.ticket
+                        trackReads(ofScript: ticket, facts, run.machine.words)
                     }
                     run.calls = facts
                     run.isSent = unsafe sendCommand(facts, of: run, transaction, number)

@@ -14,6 +14,8 @@ struct ServerCare: OptionSet {
     static let narrowMemory = ServerCare(rawValue: 4)
     /// The SLOWLOG threshold is so low that even fast commands must be timed.
     static let timesAll = ServerCare(rawValue: 8)
+    /// A client has sent CLIENT TRACKING ON.
+    static let trackers = ServerCare(rawValue: 16)
     /// The node belongs to a cluster.
     static let cluster = ServerCare(rawValue: 128)
 }
@@ -32,6 +34,8 @@ struct ServerCare: OptionSet {
     let latencyMs = Atomic<Int>(0)
     /// `busy-reply-threshold`: a script is overdue after this many milliseconds; 0: never.
     let busyMs = Atomic<Int>(5000)
+    /// The connections that CLIENT TRACKING may redirect to, by id.
+    let clients = Guarded([UInt64: ClientPlace]())
     let tunables = Guarded(Tunables())
     let slowLog = Guarded(SlowLog())
     let latencies = Guarded(Latencies())

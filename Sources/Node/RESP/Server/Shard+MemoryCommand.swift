@@ -34,7 +34,7 @@ extension Shard {
                 unsafe state.pointee.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
                     ? "The records have reached --max-memory: writes are refused, or old records leave.\n"
                     : "There is room: records take less than --max-memory.\n")
-        case "malloc-stats": out.error("ERR Stats not supported for the current allocator")
+        case "malloc-stats": out.bulk("Stats not supported for the current allocator")
         // The node returns free memory to the operating system automatically.
         case "purge": out.ok()
         default: help(.memory, into: &out)

@@ -16,6 +16,7 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords
     ) -> Care {
         let resp = unsafe resp
+        if care.contains(.trackers) { unsafe trackReads(session, facts, words) }
         if care.contains(.paused), unsafe isPaused(session, facts, words) {
             // A command that was copied out of the input cannot be retried.
             if unsafe resp.pointee.mustSend {

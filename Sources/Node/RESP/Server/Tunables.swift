@@ -35,6 +35,7 @@ struct Tunables {
     private static let numbers: [(String, Int64, ClosedRange<Int64>)] = [
         ("hash-max-listpack-entries", 512, counts), ("hash-max-listpack-value", 64, counts),
         ("zset-max-listpack-entries", 128, counts), ("zset-max-listpack-value", 64, counts),
+        ("set-max-listpack-entries", 128, counts), ("set-max-listpack-value", 64, counts),
         ("set-max-intset-entries", 512, counts), ("slowlog-max-len", 128, counts),
         ("slowlog-log-slower-than", 10_000, -1...Int64.max),
         ("latency-monitor-threshold", 0, counts),
@@ -68,6 +69,7 @@ struct Tunables {
     private static let texts: [(String, String)] = [
         ("client-output-buffer-limit", "normal 0 0 0 slave 0 0 0 pubsub 4194304 0 0"),
         ("masteruser", ""), ("masterauth", ""), ("maxmemory-clients", "0"),
+        ("sanitize-dump-payload", "yes"),
     ]
 
     static let all: [Parameter] =

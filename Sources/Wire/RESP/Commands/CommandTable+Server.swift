@@ -171,7 +171,7 @@ extension CommandTable {
                     "Gives the connection a name."),
                 CommandRow(
                     sub: "tracking", -3, clientFlags, .connection, "6.0.0",
-                    "ON|OFF [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
+                    "ON|OFF [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
                     "Tells the client which keys change, so that it may keep what it reads."),
                 CommandRow(
                     sub: "trackinginfo", 2, clientFlags, .connection, "6.2.0", "",

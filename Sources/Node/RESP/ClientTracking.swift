@@ -1,0 +1,92 @@
+import Keyspace
+
+/// The options that a client gave to CLIENT TRACKING.
+struct TrackingOptions {
+    enum Mode { case reads, optIn, optOut, broadcast }
+
+    /// For all prefixes of a connection together.
+    static let prefixBytesMax = 4096
+    /// Memory for a prefix besides its bytes.
+    private static let prefixOwnBytes = 64
+
+    var mode = Mode.reads
+    var hasNoLoop = false
+    /// The client is notified only of keys with one of these prefixes; empty: of all keys.
+    var prefixes: [[UInt8]] = []
+    /// The id of the connection that gets the notifications; 0: the client's own.
+    var redirect: UInt64 = 0
+
+    var bytes: Int { prefixes.reduce(0) { $0 + $1.count + Self.prefixOwnBytes } }
+}
+
+/// The keys that one client may have cached.
+///
+/// A server may always invalidate more than a client has read. So where the node cannot remember
+/// another key, it notifies the client of all keys instead.
+final class ClientTracking {
+    /// A larger set would hold the shard up for milliseconds when it grows.
+    static let keysMax = 65_536
+    /// Client memory for a key: its hash, and free slots of the set.
+    private static let keyBytes = 24
+
+    private(set) var options = TrackingOptions()
+    /// CLIENT CACHING has made an exception for the next command or transaction.
+    var hasException = false
+    /// The connection that `options.redirect` names is gone.
+    var isRedirectBroken = false
+    private(set) var wantsAll = false
+    /// Hashes of the keys that the client has read since their last notification.
+    private var read: Set<UInt64> = []
+    /// The most keys that `read` has had. A set keeps its memory when keys leave.
+    private var countedKeys = 0
+    private let held: HeldBytes
+
+    init(heldBy held: HeldBytes) { self.held = held }
+
+    var mayHaveCached: Bool { wantsAll || !read.isEmpty }
+
+    /// Whether the client caches the reply to its next command.
+    var cachesNext: Bool { (options.mode == .optIn) == hasException }
+
+    /// Takes options that include the earlier prefixes. False: client memory is full.
+    func adopt(_ options: TrackingOptions) -> Bool {
+        let more = options.bytes - self.options.bytes
+        guard more == 0 || held.grow(by: more) else { return false }
+        self.options = options
+        hasException = false
+        isRedirectBroken = false
+        if options.mode == .broadcast { wantAll() }
+        return true
+    }
+
+    func remember(_ hash: UInt64) {
+        guard !wantsAll, read.insert(hash).inserted, read.count > countedKeys else { return }
+        guard read.count <= Self.keysMax, held.grow(by: Self.keyBytes) else { return wantAll() }
+        countedKeys += 1
+    }
+
+    func wants(_ key: [UInt8], hash: UInt64) -> Bool {
+        guard wantsAll else { return read.contains(hash) }
+        return options.prefixes.isEmpty || options.prefixes.contains { key.starts(with: $0) }
+    }
+
+    func wantAll() {
+        wantsAll = true
+        forgetAll()
+    }
+
+    func forget(_ hash: UInt64) { read.remove(hash) }
+
+    func forgetAll() {
+        read = []
+        held.shrink(by: countedKeys * Self.keyBytes)
+        countedKeys = 0
+    }
+}
+
+/// Where a RESP connection is, and whose it is.
+struct ClientPlace {
+    let shard: Int
+    let line: UInt32
+    let user: RecordOwner
+}
