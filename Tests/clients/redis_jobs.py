@@ -117,6 +117,9 @@ def saq_runs_a_job():
         await queue.connect()
         worker = Worker(queue, functions=[("double", double)])
         task = asyncio.create_task(worker.start())
+        # A worker begins with a sweep, which aborts a job that it has taken and not yet marked as active.
+        while not await queue.redis.exists(queue.namespace("sweep")):
+            await asyncio.sleep(0.01)
         assert await queue.apply("double", number=4, timeout=LIMIT) == 8
         await worker.stop()
         task.cancel()
