@@ -12,7 +12,7 @@ public enum Note: Equatable, Sendable {
     case receipt(Mark)
     /// The sender is shutting down. Peers need not wait for it.
     case farewell
-    /// Where does the receiver's chain end, with all writes that it has acknowledged?
+    /// Asks the receiver for a position in its chain that covers all its acknowledged writes.
     case askEnd(id: UInt64)
     case end(id: UInt64, Mark)
     /// How many subscribers does a key have on the receiver?

@@ -13,7 +13,7 @@ extension EngineLink.Address {
             let pieces = part.split(separator: "://", maxSplits: 1)
             guard pieces.count == 2, pieces[0] == "nats" || pieces[0] == "tls" else {
                 throw EngineFailure(
-                    "an address of the engine has another form", hint: "write nats://host:port")
+                    "an engine address lacks nats:// or tls://", hint: "write nats://host:port")
             }
             let at = pieces[1].lastIndex(of: "@")
             let place = at.map { pieces[1][pieces[1].index(after: $0)...] } ?? pieces[1]

@@ -333,14 +333,19 @@ public final class EngineKeeper {
         formerNames.append(nodeName)
         settings.nodeName = newName
         makeFolders()
-        writeNames()
+        guard writeNames() else {
+            settings.nodeName = formerNames.removeLast()
+            return
+        }
         FileBytes.removeAll(below: folder + "/streams")
     }
 
-    private func writeNames() {
+    /// False: the names may not be on the disk.
+    @discardableResult
+    private func writeNames() -> Bool {
         let lines = ([nodeName] + formerNames).joined(separator: "\n")
-        try? write(Array(lines.utf8), to: "names")
-        for path in [folder + "/names", folder] { FileBytes.sync(path) }
+        return FileBytes.write(Array(lines.utf8), to: folder + "/names") == nil
+            && [folder + "/names", folder].allSatisfy(FileBytes.sync)
     }
 
     private func write(_ bytes: [UInt8], to name: String) throws(EngineFailure) {

@@ -31,17 +31,17 @@ public enum EngineSource: Sendable {
             guard link.isConnected else {
                 throw EngineFailure("no connection to the engine", hint: link.trouble ?? "")
             }
-            guard unsafe link.greeting.withUnsafeBytes({ unsafe Self.isFit($0) }) else {
+            guard unsafe link.greeting.withUnsafeBytes({ unsafe Self.isUsable($0) }) else {
                 throw EngineFailure(
-                    "the engine does not fit",
+                    "the engine does not meet the requirements",
                     hint: "it needs version \(EngineBinary.text(EngineBinary.oldest)) or later, "
                         + "JetStream, and max_payload: 16MB")
             }
         }
     }
 
-    private static func isFit(_ greeting: UnsafeRawBufferPointer) -> Bool {
-        // A server without JetStream leaves the member out.
+    private static func isUsable(_ greeting: UnsafeRawBufferPointer) -> Bool {
+        // A server without JetStream omits the field `jetstream`.
         guard case .found = unsafe JSONScanner.find("jetstream", in: greeting),
             let version = unsafe JetStreamAnswer.string("version", in: greeting),
             let bytes = unsafe JetStreamAnswer.number("max_payload", in: greeting)

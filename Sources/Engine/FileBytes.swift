@@ -29,11 +29,11 @@ enum FileBytes {
         return unsafe rename(other, path) == 0 ? nil : errno
     }
 
-    static func sync(_ path: String) {
+    static func sync(_ path: String) -> Bool {
         let fd = unsafe open(path, O_RDONLY | O_CLOEXEC)
-        guard fd >= 0 else { return }
-        fsync(fd)
-        close(fd)
+        guard fd >= 0 else { return false }
+        defer { close(fd) }
+        return fsync(fd) == 0
     }
 
     /// Removes a folder and all of its contents.

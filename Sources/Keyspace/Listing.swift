@@ -21,7 +21,7 @@ import Invariant
 struct Listing {
     static let leafMax = 126
     static let innerMax = 31
-    /// Blocks are joined with a neighbour when both would fill less than three quarters of one.
+    /// Two neighbouring blocks merge if together they fill less than three quarters of a block.
     static let leafJoin = 96
     static let innerJoin = 24
     /// Inner blocks keep six children or more each: 12 levels are more than refs can fill.

@@ -37,8 +37,8 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
     private let memory: Pages
     public let capacity: Int
 
-    /// The end for the sending shard, and the one for the receiving. Plain pointers: each may be
-    /// copied but used by one thread at a time, and only while the mailbox lives.
+    /// The sending and receiving ends. They are plain pointers, valid while the mailbox lives.
+    /// An end may be copied, but only one thread may use it at a time.
     public let writer: Writer
     public let reader: Reader
 

@@ -343,7 +343,7 @@ struct JournalRun {
         trial.outage.refusing = nil
         while snapshot != nil { try snapshotStep(&trial) }
         for _ in 0..<3 { try syncAll(&trial) }
-        // A log that considers the disk full does not request room for a watermark.
+        // A log writes no watermark while it considers the disk full, so let all logs recover.
         while shells.contains(where: { $0.log.state != .healthy }) { try syncAll(&trial) }
         for shell in shells where shell.log.wantsWatermark { shell.log.appendWatermark() }
         try syncAll(&trial)

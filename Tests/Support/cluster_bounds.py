@@ -46,6 +46,17 @@ def a_strong_transaction_that_would_hold_up_its_shard_is_refused(nodes, spare):
     same("too much work" in reply, True)
 
 
+@BRIEF.append
+def a_strong_script_that_runs_too_long_changes_nothing(nodes, spare):
+    make_strong(nodes[0])
+    redis = Strong(nodes[0])
+    try:
+        reply = redis("EVAL", "while true do redis.call('incr', KEYS[1]) end", 1, "endless")
+    except Refusal as refusal:
+        reply = str(refusal)
+    same(("nothing was changed" in reply, redis("EXISTS", "endless")), (True, 0))
+
+
 @LONG.append
 def reads_that_wait_for_a_majority_leave_room_for_other_clients(nodes, spare):
     make_strong(nodes[0])

@@ -38,6 +38,10 @@ class Mount:
     def unmount(self):
         until(lambda: subprocess.run(["umount", self.path], stderr=subprocess.DEVNULL)
               .returncode == 0, f"{self.path} can't be unmounted", seconds=20, pause=0.05)
+        # A mount namespace that began meanwhile keeps the file system, and `mount` would return it as it is.
+        if subprocess.run(["losetup", "-j", self.image], capture_output=True).stdout:
+            shell("cp", "--sparse=always", self.image, self.image + ".new")
+            os.replace(self.image + ".new", self.image)
 
     def cut_power(self):
         """What was not synced is lost from here on."""

@@ -151,7 +151,7 @@ import Synchronization
         }
     }
 
-    /// What a parcel `published` counts for in `mergingBytes`.
+    /// The bytes that a published message adds to `mergingBytes` for each shard.
     static func publishedBytes(_ channel: [UInt8], _ message: [UInt8]) -> Int {
         channel.count + message.count + 128
     }

@@ -23,8 +23,9 @@ struct Inquiry: Sendable {
 
 extension ClusterThread {
     private static let inquiryMs: Int64 = 5000
-    /// While this many wait, they end after `crowdedMs`, so that made-up tokens leave room for real ones.
-    private static let inquiryCrowd = 2048
+    /// Above this many pending inquiries the timeout is short, so that forged tokens cannot
+    /// crowd out real ones.
+    private static let crowdedCount = 2048
     private static let crowdedMs: Int64 = 100
     private static let inquireEveryMs: Int64 = 200
 
@@ -37,7 +38,7 @@ extension ClusterThread {
 
     func tendInquiries() {
         for (id, inquiry) in inquiries {
-            let waitMs = inquiries.count > Self.inquiryCrowd ? Self.crowdedMs : Self.inquiryMs
+            let waitMs = inquiries.count > Self.crowdedCount ? Self.crowdedMs : Self.inquiryMs
             let isLate = nowMs >= inquiry.beganMs + waitMs
             let question: Note
             var silent: [Origin] = []

@@ -271,7 +271,7 @@ extension ClusterThread {
                         } ?? 0))
         }
         // Wait for a message from every member. After a timeout, silent members count as dead.
-        // On a busy machine each slow turn renews the doubt, so the wait has a limit of its own.
+        // Each slow turn extends `doubtUntilMs`, so a busy machine needs a fixed deadline too.
         let hasHeardAll =
             alive.count + 1 >= ledger.next.membership.members.count
             || nowMs >= min(doubtUntilMs, startedMs + 2 * Self.doubtMs)

@@ -82,28 +82,36 @@ extension Shard {
 
     // MARK: Drafting
 
-    /// Runs the oldest requests and sends the thread their records. The draft before it is void.
+    /// Runs the oldest requests and sends their records to the cluster thread. This replaces the
+    /// previous draft.
     mutating func draft(round: UInt64, after stamp: Stamp) {
         takeNewRules()
         var entries: [Entry] = []
-        while !store.peers.requests.isEmpty {
+        if !store.peers.requests.isEmpty {
             let count = runRequests(after: stamp)
             entries = endDraft()
-            if StrongLog.bytes(of: entries) <= StrongLog.proposalBytesMax { break }
-            // All requests before the last one are small together.
-            entries = []
-            store.peers.requests.remove(at: count - 1).fail(&self, .tooLarge)
+            let isTooLarge = StrongLog.bytes(of: entries) > StrongLog.proposalBytesMax
+            if let failure = store.peers.draft?.failure.take() ?? (isTooLarge ? .tooLarge : nil) {
+                // The last request is at fault. Those before it run again in the next round.
+                entries = []
+                forgetReplies()
+                store.peers.requests.remove(at: count - 1).fail(&self, failure)
+            }
         }
         store.peers.exchange.send(.drafted(number: round, shard: number, entries))
         store.peers.wantsRound = false
         askForRound()
     }
 
-    /// Returns how many requests the draft covers.
-    private mutating func runRequests(after stamp: Stamp) -> Int {
+    private mutating func forgetReplies() {
         for request in store.peers.requests.prefix(while: { $0.reply != nil }) {
             request.reply = nil
         }
+    }
+
+    /// Returns how many requests the draft covers.
+    private mutating func runRequests(after stamp: Stamp) -> Int {
+        forgetReplies()
         if store.peers.draft == nil { store.peers.draft = try? Draft(store.keyspace.makeDraft()) }
         let draft = store.peers.draft
         draft?.keyspace.share(as: store.peers.origin, after: max(stamp, store.keyspace.clock.last))
@@ -113,7 +121,7 @@ extension Shard {
             request.reply = run(request, in: draft)
             count += 1
             if let draft, max(draft.bytes, draft.keyspace.liveBytes) > Self.draftBytesMax { break }
-            if Clock.monotonicNs() > endNs { break }
+            if draft?.failure != nil || Clock.monotonicNs() > endNs { break }
         }
         return count
     }
@@ -125,11 +133,7 @@ extension Shard {
         if !request.writes, !hasLocks, draft.names.isDisjoint(with: request.names) {
             return request.run(&self)
         }
-        // The merge of an agreed record cannot be refused, so the memory limit is checked here.
-        let neededBytes = settings.evicts ? 1 : request.growthBytes + draft.bytes
-        if request.growthBytes > 0, store.keyspace.freeBytes < neededBytes {
-            figures.tally.refusedForMemory &+= 1
-            reachMemoryLimit(for: request.growthBytes)
+        if request.growthBytes > 0, !mayGrow(by: request.growthBytes + draft.bytes) {
             return { fail(&$0, .outOfMemory) }
         }
         for name in request.names where !draft.names.contains(name) {
@@ -141,13 +145,23 @@ extension Shard {
             draft.names.insert(name)
         }
         let stamp = draft.keyspace.clock.last
+        draft.hasScriptAdded = false
         swap(&store.keyspace, &draft.keyspace)
         store.peers.isDrafting = true
         let reply = request.run(&self)
         store.peers.isDrafting = false
         swap(&store.keyspace, &draft.keyspace)
         collect(request, after: stamp, in: draft)
+        if draft.hasScriptAdded, !mayGrow(by: draft.bytes) { draft.failure = .outOfMemory }
         return reply
+    }
+
+    /// The merge of an agreed record cannot be refused, so the memory limit is checked here.
+    private mutating func mayGrow(by bytes: Int) -> Bool {
+        if store.keyspace.freeBytes >= (settings.evicts ? 1 : bytes) { return true }
+        figures.tally.refusedForMemory &+= 1
+        reachMemoryLimit(for: bytes)
+        return false
     }
 
     /// Empties the draft, and returns the records that were written in it.

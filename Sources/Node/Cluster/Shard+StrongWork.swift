@@ -120,6 +120,7 @@ extension Shard {
         case .noMajority: .error(.serviceUnavailable, noMajority)
         case .unconfirmed: .error(.serviceUnavailable, unconfirmed)
         case .outOfMemory: .outOfMemory
+        case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
         case .tooLarge: .error(.contentTooLarge, "A value in a cluster has at most 14 MiB")
         }
     }

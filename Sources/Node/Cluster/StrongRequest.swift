@@ -17,6 +17,8 @@ final class StrongRequest {
         case outOfMemory
         /// Its records do not fit one proposal.
         case tooLarge
+        /// Its scripts would hold up the shard.
+        case tooSlow
     }
 
     typealias Reply = (inout Shard) -> Void
@@ -71,6 +73,10 @@ final class Draft {
     /// The records that were written, and their size in a proposal.
     var entries: [Entry] = []
     var bytes = 0
+    /// A script of the running request has called a command that needs memory.
+    var hasScriptAdded = false
+    /// Why the last request must have no effect. The whole draft is dropped then.
+    var failure: StrongRequest.Failure?
 
     init(_ keyspace: consuming Keyspace) { self.keyspace = keyspace }
 }

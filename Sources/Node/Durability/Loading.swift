@@ -72,7 +72,7 @@ struct Loading {
                 ("bytes", cut.bytes))
         }
         var loaders = unsafe try read(recovery, verdicts)
-        // Only a whole reading shows which tables are strong. The second one spares them.
+        // Strong tables are known only after a full pass. A second pass does not evict from them.
         if unsafe loaders.contains(where: { unsafe $0.pointee.mayHaveEvictedStrong() }) {
             while let loader = unsafe loaders.popLast() {
                 unsafe loader.pointee.keyspace.releaseQuota()

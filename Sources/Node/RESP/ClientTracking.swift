@@ -31,7 +31,7 @@ final class ClientTracking {
 
     private(set) var options = TrackingOptions()
     /// CLIENT CACHING has made an exception for the next command or transaction.
-    var hasException = false
+    var hasCachingOverride = false
     /// The connection that `options.redirect` names is gone.
     var isRedirectBroken = false
     private(set) var wantsAll = false
@@ -46,14 +46,14 @@ final class ClientTracking {
     var mayHaveCached: Bool { wantsAll || !read.isEmpty }
 
     /// Whether the client caches the reply to its next command.
-    var cachesNext: Bool { (options.mode == .optIn) == hasException }
+    var cachesNext: Bool { (options.mode == .optIn) == hasCachingOverride }
 
     /// Takes options that include the earlier prefixes. False: client memory is full.
     func adopt(_ options: TrackingOptions) -> Bool {
         let more = options.bytes - self.options.bytes
         guard more == 0 || held.grow(by: more) else { return false }
         self.options = options
-        hasException = false
+        hasCachingOverride = false
         isRedirectBroken = false
         if options.mode == .broadcast { wantAll() }
         return true

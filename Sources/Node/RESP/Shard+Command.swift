@@ -386,7 +386,7 @@ extension Shard {
         case .scan:
             guard words.count > 1 else { return .here }
             let cursor = unsafe ScanCursor(words[1])
-            // Each shard gets a copy of the words, and the three options need only eight.
+            // Each shard gets a copy, so limit the words: SCAN with all options has eight.
             if cursor == .end, words.count <= 8 { return .many }
             let shard = cursor?.shard ?? number
             let target = unsafe min(shard, state.pointee.shardCount - 1)

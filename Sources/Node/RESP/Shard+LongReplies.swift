@@ -168,7 +168,7 @@ extension Shard {
             }
         if moveToClientMemory(&out, from: start, isNeeded: takesOut) { return }
         out.rewind(to: start)
-        out.error(writes ? Self.replyDropped : Self.outOfRoom)
+        out.error(writes || facts.command.mayWriteByScript ? Self.replyDropped : Self.outOfRoom)
     }
 
     /// The values that the output refers to, from position `start` on.

@@ -193,7 +193,7 @@ extension Shard {
 
     // MARK: SCAN
 
-    /// With this many keys, the first reply to SCAN takes in no further shard.
+    /// The reply to `SCAN 0` stops adding shards once it has this many keys.
     private static var joinedKeysMax: Int { 1024 }
 
     /// `SCAN 0` asks all shards, because programs expect all keys of a small database at once.

@@ -172,7 +172,7 @@ extension Shard {
         let request = StrongRequest(
             names, writes: queue.entries.contains { Self.writes($0.facts) },
             growthBytes: queue.entries.contains {
-                $0.facts.flags.contains(.denyoom) || $0.facts.command.mayWriteByScript
+                $0.facts.flags.contains(.denyoom) && !$0.facts.command.runsScript
             }
                 ? queue.bytes : 0,
             run: { shard in
@@ -242,7 +242,7 @@ extension Shard {
         return LongText(unsafe Array(out.written), Self.parts(out))
     }
 
-    /// One copy of `executeWhole` for commands and scripts.
+    /// Keeps `executeWhole` from being inlined twice, for commands and for scripts.
     @inline(never)
     mutating func executeInDraft(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
@@ -265,6 +265,8 @@ extension Shard {
         // Client libraries repeat a command after CLUSTERDOWN, which could apply this one twice.
         case .unconfirmed: "-UNCONFIRMED \(unconfirmed)\r\n"
         case .outOfMemory: "-OOM command not allowed when used memory > 'maxmemory'.\r\n"
+        case .tooSlow:
+            "-ERR a script on a strong table ends after 256 commands or 64 ms: nothing was changed\r\n"
         case .tooLarge:
             "-ERR a request on a strong table names at most 4096 keys and writes at most 14 MiB\r\n"
         }

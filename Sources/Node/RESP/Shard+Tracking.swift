@@ -52,9 +52,15 @@ extension Message {
     }
 }
 
-private final class InvalidatedBox: Sendable {
+private final class InvalidatedBox {
     let keys: InvalidatedKeys
-    init(_ keys: InvalidatedKeys) { self.keys = keys }
+    /// Counts redirected keys, of which each tracking client has its own list.
+    let held: HeldBytes?
+
+    init(_ keys: InvalidatedKeys, heldBy held: HeldBytes? = nil) {
+        self.keys = keys
+        self.held = held
+    }
 }
 
 /// CLIENT TRACKING: clients that cache what they read are notified when it changes.
@@ -101,10 +107,10 @@ extension Shard {
         } else if tracking.cachesNext {
             remember(facts, words, tracking)
         }
-        tracking.hasException = false
+        tracking.hasCachingOverride = false
     }
 
-    /// The same for a command of a script, whose reply has this ticket.
+    /// Remembers the keys that a script's command reads. `ticket` identifies the connection.
     @inline(never)
     mutating func trackReads(ofScript ticket: UInt64, _ facts: CommandFacts, _ words: RESPWords) {
         guard let index = connection(of: ticket), let session = unsafe transport.line(index).resp,
@@ -114,7 +120,10 @@ extension Shard {
     }
 
     private func remember(_ facts: CommandFacts, _ words: RESPWords, _ tracking: ClientTracking) {
-        guard facts.flags.contains(.readonly), !facts.command.runsScript, !tracking.wantsAll
+        // In a cluster a script may run in a draft on another shard, so its declared keys count.
+        let reads =
+            facts.command.runsScript ? store.peers.isSharing : facts.flags.contains(.readonly)
+        guard reads, !tracking.wantsAll
         else { return }
         guard words.count <= ClientTracking.keysMax else { return tracking.wantAll() }
         for place in facts.keys(words) where unsafe words[place].count <= Key.bytesMax {
@@ -170,11 +179,7 @@ extension Shard {
             var keys = invalidated
             keys.entries = []
             for entry in invalidated.entries where tracking.wants(entry.key, hash: entry.hash) {
-                // A client that may not read a record must not learn that it changed.
-                let mayRead = unsafe entry.key.withUnsafeBytes { key in
-                    unsafe reading(entry.table, context.asker).covers(key, of: entry.owner)
-                }
-                guard mayRead else { continue }
+                guard mayLearn(context.asker, of: entry) else { continue }
                 keys.entries.append(entry)
                 if !isReading { tracking.forget(entry.hash) }
             }
@@ -186,6 +191,13 @@ extension Shard {
                 // A RESP2 client could not tell the notification from a reply.
                 push(to: line) { Self.write(keys, into: &$0) }
             }
+        }
+    }
+
+    /// A client that may not read a record must not learn that it changed.
+    private mutating func mayLearn(_ asker: Asker, of entry: InvalidatedKeys.Entry) -> Bool {
+        unsafe entry.key.withUnsafeBytes {
+            unsafe reading(entry.table, asker).covers($0, of: entry.owner)
         }
     }
 
@@ -224,10 +236,12 @@ extension Shard {
                 out.integer(Int64(id))
             }
         }
-        var keys = keys
+        let held = unsafe HeldBytes(countedIn: state)
+        let bytes = keys.entries.count * MemoryLayout<InvalidatedKeys.Entry>.stride
+        var keys = held.grow(by: bytes) ? keys : .everything
         keys.receiver = (id, place)
         if place.shard == number { return deliverRedirected(keys) }
-        post(InvalidatedBox(keys), to: place.shard)
+        post(InvalidatedBox(keys, heldBy: held), to: place.shard)
     }
 
     private mutating func deliverRedirected(_ keys: InvalidatedKeys) {
@@ -238,6 +252,9 @@ extension Shard {
             unsafe session.pointee.context.asker.principal == place.user,
             unsafe session.pointee.context.version == 3 || session.pointee.isSubscribed
         else { return }
+        // The receiver may have a weaker credential than the client that read the keys.
+        let asker = unsafe session.pointee.context.asker
+        let keys = keys.entries.allSatisfy { mayLearn(asker, of: $0) } ? keys : .everything
         push(to: line) { Self.write(keys, into: &$0) }
     }
 
@@ -276,7 +293,7 @@ extension Shard {
             return out.error(Self.outOfRoom)
         }
         if before == nil {
-            // The reads of a transaction are remembered when it begins, which is too early here.
+            // Tracking was off when EXEC began, so the transaction's reads were not remembered.
             if unsafe session.pointee.lastCommand == .exec { tracking.wantAll() }
             unsafe session.pointee.tracking = tracking
             let resp = unsafe resp
@@ -369,7 +386,7 @@ extension Shard {
         }
         if unsafe words[2].isOption(mode == .optIn ? "yes" : "no") {
             // Inside a transaction the exception must not reach the command after EXEC.
-            tracking?.hasException = unsafe session.pointee.lastCommand != .exec
+            tracking?.hasCachingOverride = unsafe session.pointee.lastCommand != .exec
             out.ok()
         } else if unsafe words[2].isOption("yes") {
             out.error(
@@ -393,7 +410,7 @@ extension Shard {
         case .optOut: flags.append("optout")
         case .reads, nil: break
         }
-        if let tracking, tracking.hasException {
+        if let tracking, tracking.hasCachingOverride {
             flags.append(tracking.cachesNext ? "caching-yes" : "caching-no")
         }
         if tracking?.options.hasNoLoop == true { flags.append("noloop") }

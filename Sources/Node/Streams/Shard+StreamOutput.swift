@@ -201,8 +201,8 @@ extension Shard {
         unsafe stream.pointee.flags.insert(.isUnended)
     }
 
-    /// Sends the stream's position. Without a message before it, browsers remember it and deliver
-    /// nothing.
+    /// Sends the stream's position as an SSE `id` line. If no data precedes it, a browser stores
+    /// the id and fires no event.
     mutating func sendID(_ number: UInt32) {
         if unsafe streams.audience.streams.place(number).pointee.format == .webSocket { return }
         unsafe streams.audience.streams.place(number).pointee.flags.remove(.isUnended)

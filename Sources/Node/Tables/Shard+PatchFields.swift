@@ -3,7 +3,7 @@ import Wire
 
 /// A merge patch on a hash, which HTTP shows as an object of strings.
 extension Shard {
-    /// The bytes that an encoded edit needs in addition to the member's text in the patch.
+    /// The encoding overhead of one field's edit, beyond its name and value.
     private static var overheadBytes: Int { MemberEdits.bytesMax(name: 0) }
 
     /// Gives fields other values, and removes those that the patch says are `null`. A number or an object

@@ -105,6 +105,10 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>, _ request: SocketRequest
     ) -> Bool {
         guard needsAgreement(nil, .inherited, isRead: true) else { return false }
+        guard mayWaitForCluster else {
+            unsafe sendError(line, id: request.id, .serviceUnavailable, .tooBusy)
+            return true
+        }
         let (name, ticket) = unsafe (Array(request.table), ask(line, session, request.id))
         let absent: Outcome =
             request.operation == .keys

@@ -28,7 +28,7 @@ extension Shard {
     private func distinctKeys(
         _ words: RESPWords, _ keys: Range<Int>, isDifference: Bool = false
     ) -> [Int] {
-        // To look at one set twice costs less than to compare the keys of every usual command.
+        // Two keys are rarely equal, and reading a set twice is harmless, so skip the check.
         if keys.count <= 2 { return Array(keys) }
         var seen = Set<[UInt8]>()
         return keys.filter { place in

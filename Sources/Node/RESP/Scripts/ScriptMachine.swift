@@ -48,7 +48,7 @@ import Wire
         }
     }
 
-    /// The text is a library; see `script_function`.
+    /// Selects the function to call when the script is a library. See `script_function`.
     func call(function: [UInt8]) {
         unsafe function.withUnsafeBytes { unsafe script_function(script, $0.baseAddress, $0.count) }
     }

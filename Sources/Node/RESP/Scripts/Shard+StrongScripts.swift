@@ -5,7 +5,7 @@ import Wire
 /// A script on a strong table of a cluster. It runs to its end in the draft, which has copies of its
 /// declared keys only. It runs again if another node's proposal comes first.
 extension Shard {
-    /// The shard serves nobody else meanwhile. A command and a time slice are one step each.
+    /// A script blocks its shard while it runs. Each command or time slice counts as a step.
     private static var strongStepsMax: Int { 256 }
     private static var strongMessageBytesMax: Int { 1 << 20 }
 
@@ -16,12 +16,12 @@ extension Shard {
         var isSharded: Bool
     }
 
-    /// Returns the script's reply. `steps` counts for all scripts of the request.
+    /// Returns the script's reply. All scripts of a request share the count in `steps`.
     mutating func draftScript(
         _ entry: CommandQueue.Entry, _ words: RESPWords, _ messages: inout [DraftedMessage],
         steps: inout Int
     ) -> [UInt8] {
-        guard steps < Self.strongStepsMax else { return Self.tooManySteps }
+        guard steps < Self.strongStepsMax else { return dropDraft(.tooSlow) }
         let run: ScriptRun
         switch beginScript(entry.facts.command, words, entry.context, mayAdminister: false) {
         case .success(let begun): run = begun
@@ -43,19 +43,20 @@ extension Shard {
                     }
                 event = run.machine.run(reply: reply)
             case .rests: event = run.machine.run()
-            case .outOfRoom: return RESPTransaction.outOfRoom
+            case .outOfRoom: return dropDraft(.outOfMemory)
             case .ended:
                 let resp = unsafe resp
                 unsafe resp.pointee.machines.give(run.machine)
                 return run.machine.reply
             }
         }
-        return Self.tooManySteps
+        return dropDraft(.tooSlow)
     }
 
-    private static var tooManySteps: [UInt8] {
-        error(
-            "ERR a script on a strong table ends after 256 commands or 64 ms; its writes stay")
+    /// Undoes the request's writes. The client gets the failure instead of the returned reply.
+    private mutating func dropDraft(_ failure: StrongRequest.Failure) -> [UInt8] {
+        store.peers.draft?.failure = failure
+        return Self.error("ERR the request has failed")
     }
 
     private mutating func draftCall(
@@ -86,12 +87,13 @@ extension Shard {
             steps += effort(facts, words, context) / Int(ScriptLimits.sliceNs / 1000)
         }
         if facts.flags.contains(.write) { run.noteWrite() }
+        if facts.flags.contains(.denyoom) { store.peers.draft?.hasScriptAdded = true }
         var out = RESPWriter(capacity: 256)
         out.version = context.version
         executeInDraft(facts, words, context, into: &out)
         return LongText(unsafe Array(out.written), Self.parts(out))
             .flattened(heldBy: unsafe HeldBytes(countedIn: state), isNeeded: false)
-            ?? RESPTransaction.outOfRoom
+            ?? dropDraft(.outOfMemory)
     }
 
     static var undeclaredStrongKey: StaticString {
