@@ -74,9 +74,14 @@ def load(kind, node, *options):
     return found
 
 
-def listen(node, key, last_id=None):
+def subscribe(node, key, last_id=None):
     stream = Connection(node)
     stream.send(request("GET", f"/live/subscribe/{key}", headers=[f"Last-Event-ID: {last_id}"] if last_id else []))
+    return stream
+
+
+def listen(node, key):
+    stream = subscribe(node, key)
     stream.text = stream.lines(stream.head())
     return stream
 
@@ -293,22 +298,29 @@ def small():
 
 
 class Audience:
-    """One stream for each key. A stream that ends waits as its `retry:` says, and resumes on the next node."""
+    """One stream for each key. A stream that ends waits as its `retry:` says, and resumes on the next node.
+    It counts as reconnecting until that node answers, and does not hold up the other streams meanwhile."""
 
     def __init__(self, nodes, count):
         self.nodes, self.selector, self.away_max = nodes, selectors.DefaultSelector(), 0
         self.all = [SimpleNamespace(key=key, place=key, id=None, value=None, retry=1) for key in range(count)]
-        self.away = [one for one in self.all if not self.connect(one)]
+        self.away, self.unanswered = [], set()
+        for one in self.all:
+            same(self.connect(one), True)
+        while self.unanswered:
+            self.turn()
+        self.away_max = 0
 
     def connect(self, one):
         one.place, one.due = one.place + 1, now()
         with suppress(OSError):
-            one.stream = listen(self.nodes[one.place % 3], one.key, one.id)
+            one.stream = subscribe(self.nodes[one.place % 3], one.key, one.id)
             self.selector.register(one.stream.socket, selectors.EVENT_READ, one)
-            self.take(one, b"")
+            self.unanswered.add(one.key)
             return True
 
     def take(self, one, piece):
+        self.unanswered.discard(one.key)
         *lines, one.stream.unread = (one.stream.unread + piece).split(b"\n")
         for line in lines:
             name, _, text = line.decode().partition(": ")
@@ -330,7 +342,7 @@ class Audience:
                 one.stream.close()
                 one.due = now() + one.retry
                 self.away.append(one)
-        self.away_max = max(self.away_max, len(self.away))
+        self.away_max = max(self.away_max, len(self.away) + len(self.unanswered))
         self.away = [one for one in self.away if now() < one.due or not self.connect(one)]
 
 
