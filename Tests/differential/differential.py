@@ -502,7 +502,7 @@ def main():
     for one in (redis, ours):
         one.send([b"FLUSHALL"])
         one.reply()
-    different, shown, multi = 0, 0, []
+    different, shown, multi, is_queueing = 0, 0, [], False
     has_fields = redis.ask([b"COMMAND", b"INFO", b"hexpire"]) != [None]
     if not has_fields:
         if names := unknown(ours):
@@ -521,6 +521,9 @@ def main():
         one.reply()
     for number in range(count):
         words = more.fields(r) if has_fields else draw(r)
+        # A count of keys that is too high makes a key of an empty option, which MULTI refuses at once here.
+        if is_queueing and words[0].endswith((b"MPOP", b"STORE")) and b"9" in words[1:3]:
+            words = [word or b"x" for word in words]
         if r.random() < 0.05 and words[0].upper() not in SESSION:
             words = IN_SCRIPT + words
         redis.send(words)
@@ -549,6 +552,7 @@ def main():
         if one == (b"+", b"QUEUED"):
             multi.append(words)
         elif name in (b"EXEC", b"DISCARD", b"MULTI"):
+            is_queueing = name == b"MULTI"
             multi = multi if name == b"MULTI" and one[0] == b"-" else []
         if not fine:
             different += 1
