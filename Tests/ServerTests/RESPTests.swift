@@ -439,6 +439,18 @@ import Wire
         #expect(server.answers)
     }
 
+    @Test func `ZRANGESTORE refuses a set of another shard and keeps its target`() throws {
+        let server = try NodeShape(io: .epoll, shards: 4).start()
+        let redis = try RESPCaller(server)
+        for key in ["a", "b", "c", "d"] {
+            #expect(try redis.ask("SADD", key, "x") == "1")
+            #expect(try redis.ask("ZUNIONSTORE", "z", "1", key) == "1")
+            #expect(try redis.ask("ZRANGESTORE", "z", key, "5", "9").hasPrefix("-WRONGTYPE"))
+            #expect(try redis.ask("ZCARD", "z") == "1")
+        }
+        #expect(server.answers)
+    }
+
     /// What `CLIENT TRACKING` promises, whoever changes the key and on whichever shard it is.
     @Test(arguments: NodeShape.few)
     func `a client that keeps what it reads is told when it changes`(_ shape: NodeShape) throws {

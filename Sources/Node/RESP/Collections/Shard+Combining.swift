@@ -16,7 +16,7 @@ extension Shard {
         let block = unsafe lent.words[place]
         guard block.count > 0 else { return Members(none: kind) }
         let (value, _) = unsafe RecordBlock.read(block)
-        guard value.kind == kind || kind == .sortedSet && value.kind == .set else {
+        guard value.kind == kind else {
             out.error(Self.wrongType)
             return nil
         }
@@ -46,7 +46,7 @@ extension Shard {
         all.reserveCapacity(keys.count)
         for place in keys {
             if kind == .sortedSet, unsafe holdsSet(words[place], context) {
-                guard let one = unsafe lookMembers(words[place], .set, context, into: &out)
+                guard let one = unsafe lookSource(words[place], .set, context, into: &out)
                 else { return nil }
                 all.append(one)
                 continue
@@ -60,6 +60,12 @@ extension Shard {
 
     /// A set counts as a sorted set whose scores are all 1.
     private mutating func holdsSet(_ key: UnsafeRawBufferPointer, _ context: RESPContext) -> Bool {
+        if let lent = unsafe resp.pointee.lent, let place = unsafe lent.places[Array(key)] {
+            let block = unsafe lent.words[place]
+            guard block.count > 0 else { return false }
+            let (value, _) = unsafe RecordBlock.read(block)
+            return value.kind == .set
+        }
         let record = unsafe store.keyspace.get(
             Key(context.table, key, store.keyspace.hashing), at: turn.wallMs)
         return record?.kind == .set
