@@ -48,7 +48,16 @@ public struct Replica: Sendable {
         /// Missing changes are no longer in `E`.
         var needsCopy = false
         /// The member was removed. It is forgotten once its last changes are read.
-        var isLeaving = false
+        private(set) var isLeaving = false
+
+        /// Its whole chain is read again. This node has skipped late batches of earlier epochs,
+        /// because the member was to repeat them.
+        mutating func leave() {
+            isLeaving = true
+            needsCopy = false
+            readingUntilMs = 0
+            cursor.sequence = 0
+        }
     }
 
     /// The stamps that a sync makes durable. The host journals them when the sync begins, so they
@@ -219,7 +228,8 @@ public struct Replica: Sendable {
         for (member, cursor) in recovered.cursors {
             // An origin that is no longer a member was removed while this node was down, or just
             // before.
-            self.members[member, default: Member(isLeaving: true)].cursor = cursor
+            self.members[member, default: Member()].cursor = cursor
+            if !members.contains(member) { self.members[member]?.leave() }
         }
     }
 
@@ -568,6 +578,9 @@ public struct Replica: Sendable {
         member.cursor.begun = members[batch.origin]!.cursor.begun
         let known = Int(clamping: Int64(position) - Int64(batch.previous))
         for entry in batch.entries.dropFirst(max(0, known)) {
+            // A member repeats its outbox after a crash. A record up to the horizon may have been
+            // deleted since, and its tombstone dropped. An eviction has its record's old stamp.
+            guard entry.stamp > horizon || entry.isTombstone else { continue }
             clock.restore(entry.stamp)
             records.merge(entry)
         }
@@ -656,7 +669,7 @@ public struct Replica: Sendable {
             // The member lost writes after this copy was made. The copy may contain them, so this
             // node must relay them.
             if member.cursor.mark.epoch > cursor.mark.epoch { isOvertaken = true }
-            guard cursor.mark > member.cursor.mark else { continue }
+            guard cursor.mark > member.cursor.mark, !member.isLeaving else { continue }
             var cursor = cursor
             cursor.begun = max(cursor.begun, member.cursor.begun)
             members[origin]?.cursor = cursor
@@ -693,8 +706,6 @@ public struct Replica: Sendable {
     public mutating func forget(_ member: Origin, _ records: inout some Records) {
         guard let cursor = members[member]?.cursor else { return }
         records.keep(cursor, of: member)
-        members[member]?.isLeaving = true
-        members[member]?.needsCopy = false
-        members[member]?.readingUntilMs = 0
+        members[member]?.leave()
     }
 }

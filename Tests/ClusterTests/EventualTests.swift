@@ -44,6 +44,11 @@ private struct NoRecords: Records {
         _ = try EventualTrial.run(seed: 5179)
     }
 
+    @Test func `a stored write outlives a crash of its node and then the loss of that disk`() throws
+    {
+        _ = try EventualTrial.run(seed: 700_495_513)
+    }
+
     @Test(arguments: [15_863, 26_109, 64_587] as [UInt64])
     func `a write that reached only a copy comes back to its node after a crash`(_ seed: UInt64)
         throws
@@ -51,7 +56,7 @@ private struct NoRecords: Records {
         _ = try EventualTrial.run(seed: seed)
     }
 
-    @Test(arguments: [18_420, 46_623, 82_095, 83_370] as [UInt64])
+    @Test(arguments: [18_420, 46_623, 82_095, 83_370, 700_252_740] as [UInt64])
     func `a record that is sent again does not outlive its deletion`(_ seed: UInt64) throws {
         _ = try EventualTrial.run(seed: seed)
     }

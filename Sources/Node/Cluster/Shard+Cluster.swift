@@ -104,11 +104,10 @@ extension Shard {
         }
     }
 
-    /// The turn's replies leave first, because the thread may take this processor.
+    /// Called after the turn's replies have left, because the thread may take this processor.
     @inline(never)
     mutating func wakeClusterThread() {
         store.peers.hasQueued = false
-        transport.driver.submit()
         store.peers.exchange.wakeThread()
     }
 

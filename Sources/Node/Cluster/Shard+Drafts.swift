@@ -11,6 +11,8 @@ extension Shard {
     /// Strong requests outlive disconnected clients, so the connection limit does not bound them.
     private static var strongRequestsMax: Int { 65_536 }
 
+    var currentDraft: Draft? { mutating get { store.peers.draft } }
+
     /// `store.keyspace` is the draft at the moment.
     @inline(__always)
     var isDrafting: Bool { mutating get { store.peers.isDrafting } }

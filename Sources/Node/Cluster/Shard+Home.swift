@@ -52,6 +52,8 @@ struct HomeGate {
 
 /// Writes that read first run only while this node is the cluster's home. See `Home`.
 extension Shard {
+    var receiptWaitCount: Int { mutating get { store.peers.gate.receiptSteps.count } }
+
     /// How long a change of rights waits for a member that is alive and does not confirm it.
     private static var receiptWaitMs: Int64 { 10_000 }
 

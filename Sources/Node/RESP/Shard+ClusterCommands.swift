@@ -80,7 +80,7 @@ extension Shard {
         guard line.state == .open else { return .isAnswered }
         // The connection's earlier writes may still be on their way to other shards.
         guard line.pendingCount == 0, mail.pending.hasFreeForRequest else { return .waits }
-        guard mayWaitForCluster, store.peers.gate.receiptSteps.count < Self.waitsMax else {
+        guard mayWaitForCluster, receiptWaitCount < Self.waitsMax else {
             return refuse(Self.busy)
         }
         countCommand(facts)

@@ -91,7 +91,7 @@ extension Shard {
     // MARK: Reads
 
     /// Remembers the keys that a command or a transaction is about to read.
-    func trackReads(
+    mutating func trackReads(
         _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
     ) {
         guard let tracking = unsafe session.pointee.tracking, facts.command != .client,
@@ -119,10 +119,12 @@ extension Shard {
         remember(facts, words, tracking)
     }
 
-    private func remember(_ facts: CommandFacts, _ words: RESPWords, _ tracking: ClientTracking) {
+    private mutating func remember(
+        _ facts: CommandFacts, _ words: RESPWords, _ tracking: ClientTracking
+    ) {
         // In a cluster a script may run in a draft on another shard, so its declared keys count.
         let reads =
-            facts.command.runsScript ? store.peers.isSharing : facts.flags.contains(.readonly)
+            facts.command.runsScript ? isInCluster : facts.flags.contains(.readonly)
         guard reads, !tracking.wantsAll
         else { return }
         guard words.count <= ClientTracking.keysMax else { return tracking.wantAll() }

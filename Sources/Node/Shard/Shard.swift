@@ -146,7 +146,10 @@ import Wire
             publishMailboxes()
             flushDirty()
             if transport.carriers.count > 0 { flushCarriers() }
-            if store.peers.hasQueued { wakeClusterThread() }
+            if store.peers.hasQueued {
+                transport.driver.submit()
+                wakeClusterThread()
+            }
             endSubscriptions()
             if !store.heldTables.isEmpty { releaseHeldTables() }
             giveMemoryBack()

@@ -55,7 +55,7 @@ extension Shard {
 
     /// Undoes the request's writes. The client gets the failure instead of the returned reply.
     private mutating func dropDraft(_ failure: StrongRequest.Failure) -> [UInt8] {
-        store.peers.draft?.failure = failure
+        currentDraft?.failure = failure
         return Self.error("ERR the request has failed")
     }
 
@@ -87,7 +87,7 @@ extension Shard {
             steps += effort(facts, words, context) / Int(ScriptLimits.sliceNs / 1000)
         }
         if facts.flags.contains(.write) { run.noteWrite() }
-        if facts.flags.contains(.denyoom) { store.peers.draft?.hasScriptAdded = true }
+        if facts.flags.contains(.denyoom) { currentDraft?.hasScriptAdded = true }
         var out = RESPWriter(capacity: 256)
         out.version = context.version
         executeInDraft(facts, words, context, into: &out)
