@@ -273,7 +273,7 @@ extension Shard {
     }
 
     private mutating func retryOfAll() -> UInt64 {
-        acceptsNoMoreRequests
+        takesNoStreams
             ? Self.retryByeMs + streams.audience.roll(Self.retryByeSpreadMs)
             : Self.retryFullMs + streams.audience.roll(Self.retryFullSpreadMs)
     }
