@@ -51,7 +51,7 @@ def report(what, figure, bar=""):
 def cluster(started=3, launchers=([], [], [])):
     """Three members with one shard each, of which some run."""
     with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
-        nodes = [Member(number, [*launcher, BINARY, "--engine", ENGINE, "--drain-timeout", "25"], folder, False)
+        nodes = [Member(number, [*launcher, BINARY, "--engine", ENGINE, "--drain-timeout", "40"], folder, False)
                  for number, launcher in zip([3, 6, 9], launchers)]
         for node in nodes:
             stack.callback(node.kill)

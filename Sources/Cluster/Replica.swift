@@ -649,14 +649,24 @@ public struct Replica: Sendable {
         return true
     }
 
-    /// Merges some records of the copy, in any order.
-    public mutating func take(copied entries: [Entry], _ records: inout some Records) {
+    /// Merges some records of the copy, in any order. False: the copy is out of date and has ended.
+    @discardableResult
+    public mutating func take(copied entries: [Entry], _ records: inout some Records) -> Bool {
+        guard let head = copying?.head else { return false }
+        // A member has restarted or gone since, so a late piece may hold a write that all others lost.
+        for (member, cursor) in head.cursors where member != origin {
+            if members[member] != nil, epoch(of: member) <= cursor.reached.epoch { continue }
+            copying = nil
+            oweRelay(&records)
+            return false
+        }
         // The horizon may have moved since the copy began. Everything up to it is here already, or was
         // deleted and its tombstone dropped.
         for entry in entries where entry.stamp > horizon || flaw == .oldCopyMerged {
             clock.restore(entry.stamp)
             records.merge(entry)
         }
+        return true
     }
 
     /// Call once the whole copy has arrived.

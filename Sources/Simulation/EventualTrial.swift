@@ -390,7 +390,7 @@ public struct EventualTrial {
                     nodes[other].records.records[[0]]))
         case .copied(let index, let run, let number, let other, let otherRun, let key, let entry):
             guard isThere(index, run), nodes[index].copies == number else { return }
-            if let entry { nodes[index].run { $0.take(copied: [entry], &$1) } }
+            if let entry { _ = nodes[index].run { $0.take(copied: [entry], &$1) } }
             guard key + 1 < EventualTrial.keys else {
                 counts.copies += 1
                 return nodes[index].run { $0.finishCopy(&$1) }

@@ -49,6 +49,11 @@ private struct NoRecords: Records {
         _ = try EventualTrial.run(seed: 700_495_513)
     }
 
+    @Test(arguments: [700_487_187, 800_633_908, 800_704_626] as [UInt64])
+    func `a late piece of a copy does not leave a lost write on one node`(_ seed: UInt64) throws {
+        _ = try EventualTrial.run(seed: seed)
+    }
+
     @Test(arguments: [15_863, 26_109, 64_587] as [UInt64])
     func `a write that reached only a copy comes back to its node after a crash`(_ seed: UInt64)
         throws

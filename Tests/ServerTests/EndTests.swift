@@ -151,6 +151,8 @@ import Testing
     expect(201, try Caller(try server.connect(), token).put("/t/key/k", "1"))
     let firsts = try feeds.map { try $0.next() }
     #expect(firsts.contains { $0?.name == "bye" })
+    let retry = try server.ask("GET", "/t/subscribe/k").text.filter(\.isNumber)
+    #expect(try #require(Int(retry)) <= 2000, "a client is told to come back soon")
     #expect(firsts.count { $0?.value == "1" } > 150)
     // With no stream left, the node does not wait for the rest of the time.
     for feed in feeds { feed.close() }

@@ -217,7 +217,10 @@ extension ClusterThread {
         let isLast = from.takeFlag()
         let entries = from.takeEntries()
         guard from.isWhole else { return }
-        replica!.take(copied: entries, &ledger)
+        guard replica!.take(copied: entries, &ledger) else {
+            self.copying = nil
+            return
+        }
         flush()
         if isLast {
             self.copying = nil
