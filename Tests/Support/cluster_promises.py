@@ -291,6 +291,19 @@ def a_node_that_is_ready_has_the_writes_that_it_missed(nodes, spare):
 
 
 @LONG.append
+def a_node_that_is_killed_right_after_a_join_hears_the_new_member(nodes, spare):
+    first, second, new = nodes
+    for _ in range(3):
+        new.wipe()
+        new.start(first).wait_ready()
+        settle([*reversed(nodes)])
+        second.kill()
+        second.start().wait_ready()
+        new.redis("INCR", "greetings")
+        settle(nodes)
+
+
+@LONG.append
 def a_node_gets_the_writes_of_one_that_died_while_it_was_away(nodes, spare):
     writer, other, late = nodes
     late.kill()

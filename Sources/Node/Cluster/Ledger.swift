@@ -68,9 +68,12 @@ struct Ledger: Records {
 
     // MARK: The file
 
-    /// Saves the followed epochs to the file, without other pending changes.
+    /// Saves the members and their epochs to the file, without other pending changes.
     mutating func writeEpochs(_ directory: String) throws(SystemError) {
         var file = written
+        // The next start would take a cursor without its member for that of a removed member.
+        file.membership = next.membership
+        file.membersSequence = next.membersSequence
         for (origin, cursor) in next.cursors {
             file.cursors[origin, default: Cluster.Cursor()].begun = Mark(cursor.reached.epoch, .max)
         }
