@@ -405,7 +405,7 @@ def join():
                  "--distribution", "sequential", "--connections", 1, "--pipeline", 100)
             others = nodes[:nodes.index(node)]
             settle(others)
-            eventually(lambda: nodes[0].ask("GET", "/metrics").json["queue_size"] == 0, "the engine stays behind")
+            eventually(lambda: nodes[0].ask("GET", "/metrics").json.get("queue_size", 0) == 0, "the engine stays behind")
             before, began = turns(others), now()
             node.start(nodes[0]).wait_ready()
             report(f"a node joins {count} records and is ready, s", now() - began, bar)
