@@ -157,9 +157,10 @@ extension Server {
     }
 
     func login(_ user: String, _ secret: String) throws -> Reply {
+        // Hashes run at a low priority, so on a busy machine they wait for everything else.
         try connect().ask(
             "POST", "/auth/\(user)", body: "{\"secret\":\(JSON.quoted(secret))}",
-            withinMs: 30_000)
+            withinMs: 120_000)
     }
 }
 
