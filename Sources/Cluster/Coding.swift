@@ -142,14 +142,21 @@ extension Batch {
     }
 }
 
+extension Entry {
+    fileprivate enum Form: UInt8 { case whole, tombstone, splice }
+
+    fileprivate var form: Form { isSplice ? .splice : isTombstone ? .tombstone : .whole }
+}
+
 extension Packer {
     public mutating func put(_ entries: [Entry]) {
         put(UInt32(entries.count))
         for entry in entries {
             put(entry.stamp)
-            put(entry.isTombstone)
-            put(entry.key)
-            put(entry.value)
+            put(entry.form.rawValue)
+            // A splice swaps the two fields, so that an older release finds no record in it.
+            put(entry.isSplice ? entry.value : entry.key)
+            put(entry.isSplice ? entry.key : entry.value)
         }
     }
 }
@@ -161,10 +168,13 @@ extension Unpacker {
         entries.reserveCapacity(count)
         for _ in 0..<count where isWhole {
             let stamp = takeStamp()
-            let isTombstone = takeFlag()
-            let key = takeBytes()
-            entries.append(
-                Entry(key: key, value: takeBytes(), stamp: stamp, isTombstone: isTombstone))
+            let form = Entry.Form(rawValue: take(UInt8.self))
+            var (key, value) = (takeBytes(), takeBytes())
+            if form == nil { isWhole = false }
+            if form == .splice { swap(&key, &value) }
+            var entry = Entry(key: key, value: value, stamp: stamp, isTombstone: form == .tombstone)
+            entry.isSplice = form == .splice
+            entries.append(entry)
         }
         return entries
     }

@@ -15,6 +15,8 @@ public enum Flaw: String, CaseIterable, Sendable {
     case oldCopyMerged = "old-copy-merged"
     /// The last entry to arrive wins, whatever its stamp.
     case mergedByArrival = "merged-by-arrival"
+    /// A node assumes that all members could apply its splices.
+    case spliceUnconfirmed = "splice-unconfirmed"
     /// A strong write is acknowledged when it is proposed, not when a majority has it.
     case answeredEarly = "answered-early"
     /// A strong read is answered from this node's own state.

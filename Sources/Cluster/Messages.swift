@@ -27,6 +27,10 @@ public struct Entry: Equatable, Sendable {
     public var value: [UInt8]
     public var stamp: Stamp
     public var isTombstone: Bool
+    /// The value is a change of the version before it, and a member without that version ignores it.
+    /// So a host claims such a write only after all members have confirmed that they have it on
+    /// disk, or after it has written the whole record.
+    public var isSplice = false
 
     /// The approximate size in a message, in bytes.
     var size: Int { key.count + value.count }

@@ -26,6 +26,9 @@ public enum Note: Equatable, Sendable {
     case synced(sequence: UInt64)
     /// These members found a new cluster, whose strong writes come after the stamp.
     case regroup(Membership, after: Stamp)
+    /// Does the receiver have these versions, or newer ones, on its disk? If not, it stays silent.
+    case askVersions(id: UInt64, [Entry])
+    case hasVersions(id: UInt64)
 
     public func packed(from sender: Origin) -> [UInt8] {
         var packer = Packer()
@@ -79,6 +82,13 @@ public enum Note: Equatable, Sendable {
             packer.put(UInt8(13))
             packer.put(membership.packed)
             packer.put(stamp)
+        case .askVersions(let id, let versions):
+            packer.put(UInt8(14))
+            packer.put(id)
+            packer.put(versions)
+        case .hasVersions(let id):
+            packer.put(UInt8(15))
+            packer.put(id)
         }
         return packer.bytes
     }
@@ -114,6 +124,8 @@ public enum Note: Equatable, Sendable {
         case 13:
             guard let membership = Membership(packed: from.takeBytes()) else { return nil }
             note = .regroup(membership, after: from.takeStamp())
+        case 14: note = .askVersions(id: from.take(UInt64.self), from.takeEntries())
+        case 15: note = .hasVersions(id: from.take(UInt64.self))
         default: return nil
         }
         return from.isWhole ? (sender, note) : nil

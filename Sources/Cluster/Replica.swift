@@ -533,8 +533,8 @@ public struct Replica: Sendable {
             lastSequence = sequence
             inFlight = nil
             // Skip entries up to the horizon: they may have been deleted since, and their
-            // tombstones dropped.
-            for entry in batch.entries where entry.stamp > horizon {
+            // tombstones dropped. Skip splices: a member that has applied one relays its result.
+            for entry in batch.entries where entry.stamp > horizon && !entry.isSplice {
                 clock.restore(entry.stamp)
                 write(entry, &records)
             }
@@ -650,7 +650,6 @@ public struct Replica: Sendable {
     }
 
     /// Merges some records of the copy, in any order. False: the copy is out of date and has ended.
-    @discardableResult
     public mutating func take(copied entries: [Entry], _ records: inout some Records) -> Bool {
         guard let head = copying?.head else { return false }
         // A member has restarted or gone since, so a late piece may hold a write that all others lost.

@@ -88,17 +88,21 @@ extension Keyspace {
     /// Updates a list or byte value by a splice, ignoring `incoming.value`. Returns `changed` if
     /// the current value's stamp is not `base`.
     public mutating func apply(
-        _ incoming: borrowing Incoming, splicing splice: ListSplice, on base: Stamp, at now: Int64
+        _ incoming: borrowing Incoming, splicing splice: ListSplice, on base: Stamp, at now: Int64,
+        isLogged: Bool = false
     ) -> Applied {
         let key = incoming.key
         let before = get(key, at: now)?.valueCount ?? 0
         let kind = incoming.value.kind
         let isOfBytes = kind == .bytes
-        begin(
-            expecting: isOfBytes
-                ? roomExpected(splice, before: before)
-                : unsafe Record.fixedBytes + 32 + key.bytes.count
-                    + 2 * (before + splice.inserted.count))
+        let inserted = unsafe splice.inserted.count
+        let room =
+            switch kind {
+            case .bytes: roomExpected(splice, before: before)
+            case .list: unsafe Record.fixedBytes + 32 + key.bytes.count + 2 * (before + inserted)
+            default: roomForEdits(inserted, before: before)
+            }
+        begin(expecting: room)
         clock.restore(incoming.stamp)
         var ref = unsafe index.find(key.hash, key.table, key.bytes)
         if ref != 0, records[ref].stamp >= incoming.stamp { return .stale }
@@ -109,7 +113,9 @@ extension Keyspace {
             ref = end(ref, of: key, at: incoming.expiresAt)
             guard ref != 0 else { return .outOfMemory }
         }
-        if kind.hasMembers { return unsafe applyEdits(incoming, splice.inserted, over: ref) }
+        if kind.hasMembers {
+            return unsafe applyEdits(incoming, splice.inserted, over: ref, isLogged: isLogged)
+        }
         let live = records[ref]
         let fits =
             isOfBytes
@@ -124,7 +130,7 @@ extension Keyspace {
             ? makeBytes(splice, head, key, over: ref, live)
             : make(splice, head, key, over: ref, live)
         guard let record = made else { return .outOfMemory }
-        note(.updated, record, version: head.version, stamp: head.stamp, logged: false)
+        note(.updated, record, version: head.version, stamp: head.stamp, logged: isLogged)
         return .taken
     }
 

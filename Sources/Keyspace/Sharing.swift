@@ -21,7 +21,7 @@ extension Keyspace {
         writtenBytesMax = Keyspace.sharedValueBytesMax
     }
 
-    /// A record travels whole, and a message between nodes has at most 16 MiB.
+    /// A record may have to travel whole, and a message between nodes has at most 16 MiB.
     public static let sharedValueBytesMax = 14 << 20
 
     /// A tombstone takes about 100 bytes. A shard keeps up to a million while another node is
@@ -42,6 +42,23 @@ extension Keyspace {
         isOverfull = true
         defer { isRestoring = false }
         return apply(incoming, at: now, isLogged: true)
+    }
+
+    /// Applies another node's splice, if the record here is the one that it was made on.
+    public mutating func merge(
+        _ incoming: borrowing Incoming, splicing splice: ListSplice, on base: Stamp, at now: Int64
+    ) -> Applied {
+        begin(expecting: 0)
+        if lastVersion(of: incoming.key)?.hasExpiringFields == true { return .changed }
+        // The origin has checked the size. The copy here may have more spare pages.
+        let bytesMax = writtenBytesMax
+        (isRestoring, isOverfull, writtenBytesMax) = (true, true, 2 * bytesMax)
+        defer { (isRestoring, writtenBytesMax) = (false, bytesMax) }
+        let applied = apply(incoming, splicing: splice, on: base, at: now, isLogged: true)
+        if applied == .taken {
+            spliced = SplicedChange(position: position, base: base, splice: splice)
+        }
+        return applied
     }
 
     /// Drops a record that another node has evicted, unless it was written since.

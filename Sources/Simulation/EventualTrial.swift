@@ -182,6 +182,9 @@ public struct EventualTrial {
 
     private func clock(_ index: Int) -> Int64 { now + nodes[index].clockMs }
 
+    /// In these trials a change of an existing record travels as a splice.
+    private var hasCollections: Bool { seed % 4 == 1 }
+
     private mutating func write(_ index: Int) {
         guard nodes[index].isUp, !nodes[index].replica.isNew else { return }
         guard let stamp = nodes[index].replica.stamp(at: clock(index)) else {
@@ -190,9 +193,13 @@ public struct EventualTrial {
         }
         let key = [UInt8(random.below(Int(EventualTrial.keys)))]
         let there = nodes[index].records.records[key]
-        let isDelete = there.map { !$0.isTombstone } ?? false && random.once(in: 2)
+        let isDelete =
+            there.map { !$0.isTombstone } ?? false && random.once(in: hasCollections ? 5 : 2)
         let value = isDelete ? [] : [UInt8(truncatingIfNeeded: writes.count), nodes[index].origin]
-        let entry = Entry(key: key, value: value, stamp: stamp, isTombstone: isDelete)
+        var entry = Entry(key: key, value: value, stamp: stamp, isTombstone: isDelete)
+        if hasCollections, !isDelete, let there, !there.isTombstone {
+            entry = entry.splice(on: there.stamp)
+        }
         nodes[index].run { $0.write(entry, &$1) }
         writes.append(Write(entry: entry))
         tell?("\(now) node \(stamp.origin) writes \(text(entry))")
@@ -207,10 +214,30 @@ public struct EventualTrial {
 
     private mutating func beginSync(_ index: Int) {
         guard nodes[index].isUp, nodes[index].sync == nil else { return }
+        if flaw != .spliceUnconfirmed { confirmSplices(index) }
         var point = nodes[index].replica.beginSync(at: clock(index))
         point.reach(nodes[index].replica.step(at: clock(index)))
         nodes[index].records.keep(point)
         nodes[index].sync = (point, nodes[index].records.count)
+    }
+
+    /// Writes a spliced record whole, unless every member has it and syncs it.
+    private mutating func confirmSplices(_ index: Int) {
+        let others = nodes.indices.filter { $0 != index }
+        for key in nodes[index].records.splicedKeys {
+            guard let entry = nodes[index].records.records[key],
+                entry.stamp.origin == nodes[index].origin
+            else { continue }
+            let isEverywhere = others.allSatisfy { other in
+                nodes[other].isUp && !nodes[other].replica.isNew
+                    && nodes[other].records.records[key].map { $0.stamp >= entry.stamp } ?? false
+            }
+            if isEverywhere {
+                for other in others { nodes[other].records.sync(nodes[other].records.count) }
+            } else {
+                nodes[index].run { $0.write(entry, &$1) }
+            }
+        }
     }
 
     private mutating func endSync(_ index: Int) {
@@ -258,7 +285,7 @@ public struct EventualTrial {
         // Writes that have left the outbox are in `E`, unless they were trimmed since.
         let mustSurvive = writes.filter {
             $0.entry.stamp.origin == old && !trimmed.contains(old) && !$0.mayBeLost
-                && !unstored.contains($0.entry.stamp.rawValue)
+                && !$0.entry.isSplice && !unstored.contains($0.entry.stamp.rawValue)
         }
         excuseLosses()
         for write in mustSurvive {
@@ -285,15 +312,14 @@ public struct EventualTrial {
         nodes[index].replica = replica(nodes[index].origin, epoch, nodes.map(\.origin), found)
     }
 
-    /// A write may be lost once it is on no disk, in no memory and not in `E`.
+    /// A write may be lost once it is on no disk, in no memory and not whole in `E`.
     private mutating func excuseLosses() {
         let known = nodes.reduce(Stamp(rawValue: 0)) { max($0, $1.replica.horizon) }
         let read = engine.filter { subject in
             nodes.contains { $0.origin == subject.key || $0.replica.reads(subject.key) }
         }
-        let stored = Set(
-            read.values.flatMap { $0.messages.flatMap { $0.message.entries.map(\.stamp.rawValue) } }
-        )
+        let entries = read.values.flatMap { $0.messages.flatMap(\.message.entries) }
+        let stored = Set(entries.filter { !$0.isSplice }.map(\.stamp.rawValue))
         for place in writes.indices where !writes[place].mayBeLost {
             let entry = writes[place].entry
             if entry.stamp <= known || stored.contains(entry.stamp.rawValue) { continue }
@@ -458,7 +484,7 @@ public struct EventualTrial {
             throw finding("nodes \(nodes[0].origin) and \(node.origin) have different records")
         }
         for key in 0..<EventualTrial.keys {
-            let all = writes.lazy.map(\.entry).filter { $0.key == [key] }
+            let all = writes.lazy.map(\.entry.whole).filter { $0.key == [key] }
             let kept = writes.lazy.filter { $0.entry.key == [key] && !$0.mayBeLost }
             guard let newest = kept.map(\.entry).max(by: { $0.stamp < $1.stamp }) else { continue }
             if let found = first[[key]] {
@@ -477,7 +503,8 @@ public struct EventualTrial {
     }
 
     private func text(_ entry: Entry) -> String {
-        let value = entry.isTombstone ? "deleted" : "\(entry.value[0])"
+        let value =
+            entry.isTombstone ? "deleted" : "\(entry.isSplice ? "+" : "")\(entry.whole.value[0])"
         return "\(entry.key[0])=\(value)@\(entry.stamp.milliseconds).\(entry.stamp.counter)"
             + ".\(entry.stamp.origin)"
     }

@@ -34,7 +34,8 @@ struct SimulatedRecords: Records {
 
     @discardableResult private mutating func take(_ entry: Entry) -> Bool {
         guard lacks(entry) else { return false }
-        records[entry.key] = entry
+        if entry.isSplice, records[entry.key]?.stamp != entry.base { return false }
+        records[entry.key] = entry.whole
         return true
     }
 
@@ -78,6 +79,16 @@ struct SimulatedRecords: Records {
         return origins
     }
 
+    /// The keys that this node has spliced since its last sync began.
+    var splicedKeys: [[UInt8]] {
+        var keys: [[UInt8]] = []
+        for item in items.reversed() {
+            if case .synced = item { break }
+            if case .own(let entry) = item, entry.isSplice { keys.append(entry.key) }
+        }
+        return keys
+    }
+
     /// Simulates a power cut: some or all unsynced items are lost.
     mutating func crash(keeping extra: Int) {
         items.removeLast(items.count - min(items.count, synced + extra))
@@ -107,7 +118,7 @@ struct SimulatedRecords: Records {
             case .joined(let complete):
                 found.isNew = false
                 found.copied = complete
-            case .own(let entry): found.unstored.append(entry)
+            case .own(let entry): found.unstored.append(entry.whole)
             case .epoch(let number):
                 epoch = number
                 base = 0
@@ -134,6 +145,27 @@ struct SimulatedRecords: Records {
         items.append(.epoch(epoch + 1))
         synced = items.count
         return (epoch + 1, found)
+    }
+}
+
+/// A simulated splice holds the stamp of its base, then the resulting value.
+extension Entry {
+    func splice(on base: Stamp) -> Entry {
+        var packer = Packer()
+        packer.put(base)
+        var splice = Entry(key: key, value: packer.bytes + value, stamp: stamp)
+        splice.isSplice = true
+        return splice
+    }
+
+    fileprivate var base: Stamp {
+        var from = Unpacker(value)
+        return from.takeStamp()
+    }
+
+    var whole: Entry {
+        guard isSplice else { return self }
+        return Entry(key: key, value: Array(value[MemoryLayout<Stamp>.size...]), stamp: stamp)
     }
 }
 

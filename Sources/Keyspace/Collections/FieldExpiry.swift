@@ -80,14 +80,18 @@ extension Keyspace {
     }
 
     private mutating func findExpiringHash(_ keyHash: UInt64) -> Ref {
-        index.find(hash: keyHash) { record in
-            guard !record.isTombstone, record.kind == .hash else { return false }
-            return unsafe Members(record.value).earliestEndMs != 0
-        }
+        index.find(hash: keyHash) { $0.hasExpiringFields }
     }
 
     private mutating func measureSchedule() {
         nextFieldEndMs = unsafe fieldSchedule.pointee.first?.dueMs ?? .max
         scheduleBytes = unsafe fieldSchedule.pointee.count * FieldSchedule.entryBytes
+    }
+}
+
+extension Record {
+    /// Such a hash changes by each node's own clock, so equal stamps do not mean equal fields.
+    public var hasExpiringFields: Bool {
+        unsafe !isTombstone && kind == .hash && Members(value).earliestEndMs != 0
     }
 }

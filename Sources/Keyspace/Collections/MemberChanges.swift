@@ -49,14 +49,15 @@ extension Keyspace {
     }
 
     /// How many bytes cleaning should free before an edit. A small collection is rewritten whole.
-    private func roomForEdits(_ bytes: Int, before: Int) -> Int {
+    func roomForEdits(_ bytes: Int, before: Int) -> Int {
         Record.fixedBytes + 32 + Key.bytesMax + 2 * bytes
             + (before > MemberBuffer.flatBytesMax ? 0 : before)
     }
 
     /// Applies replicated or replayed edits to the collection that they were originally made on.
     mutating func applyEdits(
-        _ incoming: borrowing Incoming, _ edits: UnsafeRawBufferPointer, over ref: Ref
+        _ incoming: borrowing Incoming, _ edits: UnsafeRawBufferPointer, over ref: Ref,
+        isLogged: Bool
     ) -> Applied {
         let live = records[ref]
         var head = live.head
@@ -65,14 +66,15 @@ extension Keyspace {
         guard edits.count > 0 else {
             // Only the expiry was changed, and that has been done.
             live.renew(head.stamp, head.version, recency)
-            note(.updated, live, version: head.version, stamp: head.stamp, logged: false)
+            note(.updated, live, version: head.version, stamp: head.stamp, logged: isLogged)
             return .taken
         }
         let made = unsafe change(edits, head, incoming.key, over: ref, live)
         guard made.ref != 0, made.edited == edits.count else { return .outOfMemory }
         guard !made.isEmpty else { return .changed }
         if head.kind == .hash { scheduleEarliestField(of: made.ref, incoming.key.hash) }
-        note(.updated, records[made.ref], version: head.version, stamp: head.stamp, logged: false)
+        note(
+            .updated, records[made.ref], version: head.version, stamp: head.stamp, logged: isLogged)
         return .taken
     }
 

@@ -29,7 +29,7 @@ import Synchronization
         case answer(ticket: UInt64, status: UInt16, body: [UInt8])
         /// A message that was published on another node.
         case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
-        /// The shard answers with `passed`.
+        /// The shard answers with `passed` or `failed`.
         case barrier(Barrier, number: UInt64)
         /// This node is the home until the next barrier `closed`.
         case home(hasMajority: Bool)
@@ -47,7 +47,7 @@ import Synchronization
     }
 
     enum ForThread: Sendable {
-        /// Changes that are safe here, as whole records, in their order.
+        /// Changes that are safe here, in their order.
         case changed([Entry])
         /// Everything up to this stamp is on the disk, and was sent.
         case synced(number: UInt64, Stamp)
@@ -56,6 +56,7 @@ import Synchronization
         case asked(JoinCall, body: [UInt8])
         case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
         case passed(number: UInt64)
+        case failed(number: UInt64)
         case wantHome(anew: Bool)
         case wantReceipts(ReceiptWait)
         case inquire(Inquiry)
@@ -243,6 +244,7 @@ struct ClusterView: Sendable {
     var appends = AppendFigures()
     var merged: UInt64 = 0
     var sent: UInt64 = 0
+    var sentBytes: UInt64 = 0
     /// How often the home has moved to this node.
     var arrivals: UInt64 = 0
 }

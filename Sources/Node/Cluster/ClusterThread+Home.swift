@@ -79,6 +79,10 @@ extension ClusterThread {
         case .askSubscribers(let id, let table, let key):
             exchange.sendAll(.countSubscribers(table: table, key: key, id: id, asker: sender))
         case .subscribers(let id, let count): inquiries[id]?.counts[sender] = Int(count)
+        case .askVersions(let id, let versions):
+            guard !isClosed, !isCrowded else { return }
+            setBarrier(.stored(versions)) { $0.send(.hasVersions(id: id), to: sender) }
+        case .hasVersions(let id): inquiries[id]?.counts[sender] = 1
         }
     }
 

@@ -1,14 +1,19 @@
 import Cluster
 import Keyspace
 
-/// A question to other members, on behalf of a client.
+/// A question to other members, on behalf of a shard.
 struct Inquiry: Sendable {
     enum Subject: Sendable {
         /// Waits until this node has the writes of the stamp's origin, up to the stamp.
         case writes(upTo: Stamp)
         /// Adds up the subscribers of a key in the shared space.
         case subscribers(table: [UInt8], key: [UInt8])
+        /// Succeeds if every member has these versions on its disk.
+        case versions([Entry])
     }
+
+    /// Syncs and moves of the home wait for the answer about versions.
+    static let versionsMs: Int64 = 500
 
     var subject: Subject
     var shard: Int
@@ -39,7 +44,7 @@ extension ClusterThread {
     func tendInquiries() {
         for (id, inquiry) in inquiries {
             let waitMs = inquiries.count > Self.crowdedCount ? Self.crowdedMs : Self.inquiryMs
-            let isLate = nowMs >= inquiry.beganMs + waitMs
+            var isLate = nowMs >= inquiry.beganMs + waitMs
             let question: Note
             var silent: [Origin] = []
             let result: Int?
@@ -56,6 +61,13 @@ extension ClusterThread {
                 silent = living.filter { inquiry.counts[$0] == nil }
                 let isOver = silent.isEmpty || isLate
                 result = isOver ? inquiry.counts.values.reduce(0, +) : nil
+            case .versions(let versions):
+                question = .askVersions(id: id, versions)
+                silent = others.filter { inquiry.counts[$0] == nil }
+                isLate =
+                    abs(nowMs - inquiry.beganMs) >= Inquiry.versionsMs
+                    || !living.isSuperset(of: silent)
+                result = silent.isEmpty ? 0 : nil
             }
             if result != nil || isLate {
                 inquiries[id] = nil

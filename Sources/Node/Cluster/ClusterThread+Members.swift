@@ -288,6 +288,7 @@ extension ClusterThread {
         view.merged = ledger.mergedCount
         view.appends = appends
         view.sent = sentCount
+        view.sentBytes = sentBytes
         view.arrivals = arrivalCount
         let before = exchange.view.withLock { $0?.nodes ?? [] }
         exchange.view.withLock { $0 = view }

@@ -126,6 +126,7 @@ final class ClusterThread {
     var heard: [Origin: (atMs: Int64, complete: Stamp)] = [:]
     var startedMs: Int64 = 0
     var sentCount: UInt64 = 0
+    var sentBytes: UInt64 = 0
     var appends = AppendFigures()
     /// During shutdown, the deadline for the last changes to reach the engine.
     private var endMs: Int64?
@@ -389,12 +390,14 @@ final class ClusterThread {
         case .changed(let entries):
             if replica == nil || isHoldingBack { return }
             sentCount += UInt64(entries.count)
+            sentBytes += UInt64(entries.reduce(0) { $0 + $1.value.count })
             write(entries)
         case .synced(let number, let stamp): if replica != nil { synced(number, stamp) }
         case .walked(let number, let entries, let isEnd):
             if replica != nil { walked(number, entries, isEnd: isEnd) }
         case .asked(let call, let body): receiveJoin(call, body)
         case .passed(let number): passed(number)
+        case .failed(let number): barriers[number] = nil
         case .wantHome(let anew): home.want(anew: anew, at: nowMs)
         case .wantReceipts(let wait): begin(wait)
         case .inquire(let inquiry): begin(inquiry)

@@ -1,28 +1,35 @@
 import Cluster
 import Keyspace
 
+struct RecordName: Hashable {
+    var table: TableNumber
+    var key: [UInt8]
+}
+
 /// This shard's side of the cluster: changes on their way to other nodes, and theirs on their way here.
 @safe struct Peers: ~Copyable {
-    /// Records from this length on are not sent with every change, but at most every `lateMs`.
+    /// Records from this length on travel as splices, or whole at most every `lateMs`.
     static let longBytesMin = 4096
     static let lateMs: UInt64 = 100
+    /// Bounds the question about spliced records, which is one message.
+    static let splicedMax = 4096
     /// How long a shard may merge in one turn.
     static let mergeNsMax: UInt64 = 500_000
     /// The size and time limits for one slice of a walk.
     static let sliceBytes = 256 << 10
     static let sliceNsMax: UInt64 = 500_000
 
-    /// A long record that changed since it was sent.
-    struct Late {
-        var table: TableNumber
-        var key: [UInt8]
+    /// The changes and the confirmations that were begun up to some moment.
+    struct Flush {
+        var count: UInt64 = 0
+        var confirmation: UInt64 = 0
     }
 
     struct Sync {
         var number: UInt64
         var stamp: Stamp
         var position: CommitPosition
-        var segment: UInt32
+        var flush: Flush
     }
 
     struct Walk {
@@ -30,7 +37,7 @@ import Keyspace
         var cursor: UInt64 = 0
         var isAtEnd = false
         /// Long records of the last step: one a slice.
-        var long: [Late] = []
+        var long: [RecordName] = []
     }
 
     let exchange: ClusterExchange
@@ -49,8 +56,14 @@ import Keyspace
     var unsafeChanges: [(position: CommitPosition, entries: [Entry])] = []
     /// This turn has queued changes for the cluster thread and has not woken it yet.
     var hasQueued = false
-    var late: [UInt64: Late] = [:]
+    /// Long records that are due to be sent whole, by the hash of their key.
+    var late: [UInt64: RecordName] = [:]
     var lateDueMs: UInt64 = 0
+    /// Records that were sent as splices since the last confirmation began.
+    var spliced: [UInt64: RecordName] = [:]
+    /// Oldest first.
+    var confirmations: [Confirmation] = []
+    var lastConfirmation: UInt64 = 0
     /// The number of changes sent to the cluster thread, and the total including pending changes.
     var sentCount: UInt64 = 0
     var notedCount: UInt64 {
@@ -79,4 +92,8 @@ import Keyspace
     var accounts: [[UInt8]] = []
 
     init(_ exchange: ClusterExchange) { self.exchange = exchange }
+
+    func isDone(_ flush: Flush) -> Bool {
+        sentCount >= flush.count && confirmations.first?.number ?? .max > flush.confirmation
+    }
 }

@@ -6,137 +6,9 @@ import Machine
 import Synchronization
 import Wire
 
-/// Sends a shard's changes to other nodes and merges their changes.
-///
-/// A change goes to the cluster's thread as a whole record, once it is safe here. A record of another node is
-/// merged by its stamp, then journaled and published like any other change.
+/// Carries out the parcels of the cluster's thread. A record of another node is merged by its stamp, then
+/// journaled and published like any other change.
 extension Shard {
-    // MARK: Changes for other nodes
-
-    /// Table clears and users' request counts are local and are not replicated.
-    private static func isForThisNode(_ table: TableNumber) -> Bool {
-        table == ReservedTable.cleared || table == ReservedTable.usage
-    }
-
-    /// Queues a local change for replication. Expiries are skipped: each node detects them itself.
-    mutating func share(_ change: Change) {
-        // An eviction that makes room for a merged record is a local change.
-        if store.peers.isMerging, change.kind != .evicted { return }
-        guard change.position > 0, change.kind != .expired, !Self.isForThisNode(change.table)
-        else { return }
-        if change.stamp.origin == store.peers.origin {
-            store.peers.exchange.newestStamp.max(change.stamp.rawValue, ordering: .relaxed)
-        }
-        if change.kind == .updated, change.record.valueCount >= Peers.longBytesMin {
-            let key = unsafe change.record.key
-            let hash = unsafe store.keyspace.hashing.hash(change.table, key)
-            if store.peers.late.isEmpty, store.peers.lateDueMs < turn.nowMs {
-                store.peers.lateDueMs = turn.nowMs
-            }
-            store.peers.late[hash] = unsafe Peers.Late(table: change.table, key: Array(key))
-            return
-        }
-        if !store.peers.late.isEmpty {
-            let hash = unsafe store.keyspace.hashing.hash(change.table, change.record.key)
-            store.peers.late[hash] = nil
-        }
-        let record = logRecord(of: change)
-        store.peers.changes.append(
-            Entry(
-                key: [], value: record.travelling, stamp: change.stamp,
-                isTombstone: change.kind != .updated))
-    }
-
-    /// Encodes a record's current state for replication.
-    static func entry(
-        of record: Record, _ tables: borrowing Tables, _ owners: OwnerNumbers, _ types: ContentTypes
-    ) -> Entry {
-        let info = tables[record.table]
-        let owner = owners.identifier(of: record.owner.rawValue)
-        let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        let logged = unsafe LogRecord(
-            walked: record, slot: Slot.of(record.key, offset: info.slotOffset),
-            owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
-            table: tables.name(record.table) ?? nobody, contentType: types.stored(record))
-        return Entry(
-            key: [], value: logged.travelling, stamp: record.stamp, isTombstone: record.isTombstone)
-    }
-
-    /// An expired record travels too, or its former value would stay on the other nodes.
-    private mutating func entry(of late: Peers.Late) -> Entry? {
-        let record = unsafe late.key.withUnsafeBytes { bytes in
-            unsafe store.keyspace.lastVersion(of: Key(late.table, bytes, store.keyspace.hashing))
-        }
-        guard let record else { return nil }
-        if Int(record.table) >= store.tables.count { store.registry.update(&store.tables) }
-        return Self.entry(of: record, store.tables, store.owners, store.contentTypes)
-    }
-
-    mutating func noteLate() {
-        for late in store.peers.late.values {
-            if let entry = entry(of: late) { store.peers.changes.append(entry) }
-        }
-        store.peers.late.removeAll(keepingCapacity: true)
-        store.peers.lateDueMs = turn.nowMs + Peers.lateMs
-    }
-
-    /// Sends the changes that have become safe. Called after the commit point.
-    mutating func sendChanges() {
-        if !store.peers.late.isEmpty, turn.nowMs >= store.peers.lateDueMs || acceptsNoMoreRequests {
-            noteLate()
-        }
-        sendSafeChanges()
-        answerSyncs()
-        if !store.peers.gate.barriers.isEmpty { passBarriers() }
-    }
-
-    mutating func sendSafeChanges() {
-        let limit = deliverable
-        if !store.peers.changes.isEmpty {
-            store.peers.unsafeChanges.append((store.keyspace.position, store.peers.changes))
-            store.peers.changes = []
-        }
-        while let first = store.peers.unsafeChanges.first, first.position <= limit {
-            store.peers.exchange.queue(.changed(first.entries))
-            store.peers.hasQueued = true
-            store.peers.sentCount += UInt64(first.entries.count)
-            store.peers.unsafeChanges.removeFirst()
-        }
-    }
-
-    /// Called after the turn's replies have left, because the thread may take this processor.
-    @inline(never)
-    mutating func wakeClusterThread() {
-        store.peers.hasQueued = false
-        store.peers.exchange.wakeThread()
-    }
-
-    // MARK: Syncs
-
-    private mutating func beginSync(_ number: UInt64) {
-        // Queue delayed long records first, or the sync would claim unsent writes.
-        noteLate()
-        let stamp = store.keyspace.step(at: turn.wallMs)
-        let position = store.keyspace.position
-        store.peers.syncs.append(
-            Peers.Sync(number: number, stamp: stamp, position: position, segment: 0))
-        if let keeper = unsafe store.keeper {
-            unsafe keeper.pointee.wantSync(upTo: position, from: 0)
-        }
-    }
-
-    private mutating func answerSyncs() {
-        while let first = store.peers.syncs.first, let keeper = unsafe store.keeper,
-            unsafe keeper.pointee.covers(first.position, from: 0),
-            store.peers.unsafeChanges.first.map({ $0.position > first.position }) ?? true
-        {
-            store.peers.exchange.send(.synced(number: first.number, first.stamp))
-            store.peers.syncs.removeFirst()
-        }
-    }
-
-    // MARK: Parcels of the cluster's thread
-
     /// Whether the next turn should begin at once, or when.
     var clusterDueMs: UInt64? {
         mutating get {
@@ -308,12 +180,19 @@ extension Shard {
                 store.peers.isMerging = true
             }
         }
-        let applied = store.keyspace.merge(incoming, at: turn.wallMs)
+        let isSplice = record.kind == .spliced && !incoming.isTombstone
+        let applied =
+            isSplice
+            ? store.keyspace.merge(
+                incoming, splicing: record.splice, on: record.base, at: turn.wallMs)
+            : store.keyspace.merge(incoming, at: turn.wallMs)
         if store.keyspace.changeCount > 0 { recordChanges() }
+        // A half-applied splice must not count as its result. The origin will send the whole record.
+        if isSplice, applied == .outOfMemory { store.keyspace.forget(key, upTo: record.stamp) }
         if applied == .taken, table < ReservedTable.count { takeEffect(record, in: table) }
     }
 
-    private mutating func table(_ space: Space, _ name: UnsafeRawBufferPointer) -> TableNumber? {
+    mutating func table(_ space: Space, _ name: UnsafeRawBufferPointer) -> TableNumber? {
         if let known = unsafe store.tables.number(of: name, in: space),
             !store.tables[known].isAwaited
         {
@@ -398,7 +277,7 @@ extension Shard {
             }
             if walk.isAtEnd { break }
             var found: [Entry] = []
-            var long: [Peers.Late] = []
+            var long: [RecordName] = []
             var cursor = walk.cursor
             let owners = store.owners
             let types = store.contentTypes
@@ -409,7 +288,7 @@ extension Shard {
                     request.origin.map({ $0 == record.stamp.origin }) ?? true
                 else { return }
                 if record.valueCount >= Peers.longBytesMin {
-                    long.append(unsafe Peers.Late(table: record.table, key: Array(record.key)))
+                    long.append(unsafe RecordName(table: record.table, key: Array(record.key)))
                 } else {
                     found.append(Self.entry(of: record, store.tables, owners, types))
                 }

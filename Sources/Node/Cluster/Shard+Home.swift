@@ -14,6 +14,8 @@ enum Barrier: Sendable {
     case closed
     /// After all shards are closed: the admitted writes are done, and the thread has their changes.
     case drained
+    /// These versions, or newer ones, are on the disk. Only this barrier can fail.
+    case stored([Entry])
 }
 
 /// How many of the other members have applied this node's changes.
@@ -31,8 +33,9 @@ struct HomeGate {
         case closed
         /// The requests that waited for locks, up to this number, have run.
         case unlocked(Int)
-        /// The thread has the changes that were noted up to this count.
-        case sent(UInt64)
+        /// The thread has the changes that were flushed.
+        case sent(Peers.Flush)
+        case synced(CommitPosition, untilMs: UInt64)
     }
 
     var isOpen = false
@@ -152,10 +155,16 @@ extension Shard {
     mutating func begin(_ barrier: Barrier, number: UInt64) -> Bool {
         let condition: HomeGate.Condition
         switch barrier {
-        case .merged: condition = .sent(0)
-        case .sent:
-            noteLate()
-            condition = .sent(store.peers.notedCount)
+        case .merged: condition = .sent(Peers.Flush())
+        case .sent: condition = .sent(flushChanges())
+        case .stored(let versions):
+            guard !versions.contains(where: { lacks($0) }) else {
+                store.peers.exchange.send(.failed(number: number))
+                return true
+            }
+            let position = store.keyspace.position
+            unsafe store.keeper?.pointee.wantSync(upTo: position, from: 0)
+            condition = .synced(position, untilMs: turn.nowMs + UInt64(Inquiry.versionsMs))
         case .closed:
             // The connections that have waited get one turn first.
             if store.peers.gate.openedTurn == turn.number { return false }
@@ -176,6 +185,8 @@ extension Shard {
         for (number, var condition) in barriers {
             if isMet(&condition) {
                 store.peers.exchange.send(.passed(number: number))
+            } else if case .synced(_, let untilMs) = condition, turn.nowMs >= untilMs {
+                store.peers.exchange.send(.failed(number: number))
             } else {
                 store.peers.gate.barriers.append((number, condition))
             }
@@ -190,11 +201,13 @@ extension Shard {
         case .unlocked(let end):
             guard unsafe resp.pointee.locks.waitingNumbers.lowerBound >= end, !hasLongHomeWrite
             else { return false }
-            noteLate()
+            condition = .sent(flushChanges())
             sendSafeChanges()
-            condition = .sent(store.peers.notedCount)
+            tendConfirmations()
             return isMet(&condition)
-        case .sent(let count): return store.peers.sentCount >= count
+        case .sent(let flush): return store.peers.isDone(flush)
+        case .synced(let position, _):
+            return unsafe store.keeper?.pointee.covers(position, from: 0) == true
         }
     }
 }

@@ -4,11 +4,6 @@ import Keyspace
 /// A request that is answered once the cluster has agreed on its result. It waits on the shard of its keys,
 /// and runs again whenever another node's proposal came first.
 final class StrongRequest {
-    struct Name: Hashable {
-        var table: TableNumber
-        var key: [UInt8]
-    }
-
     enum Failure {
         /// The request has no effect.
         case noMajority
@@ -27,7 +22,7 @@ final class StrongRequest {
     static let patienceMs: UInt64 = 10_000
 
     /// All keys that it reads or writes.
-    let names: [Name]
+    let names: [RecordName]
     let writes: Bool
     /// About how much memory its records need.
     let growthBytes: Int
@@ -41,7 +36,7 @@ final class StrongRequest {
     var reply: Reply?
 
     init(
-        _ names: [Name] = [], writes: Bool = false, growthBytes: Int = 0,
+        _ names: [RecordName] = [], writes: Bool = false, growthBytes: Int = 0,
         run: @escaping (inout Shard) -> Reply, fail: @escaping (inout Shard, Failure) -> Void
     ) {
         self.names = names
@@ -69,7 +64,7 @@ extension Message {
 final class Draft {
     var keyspace: Keyspace
     /// The keys that were copied into it.
-    var names: Set<StrongRequest.Name> = []
+    var names: Set<RecordName> = []
     /// The records that were written, and their size in a proposal.
     var entries: [Entry] = []
     var bytes = 0

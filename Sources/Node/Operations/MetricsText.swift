@@ -102,6 +102,9 @@ struct MetricsText {
             "needletail_cluster_lag_seconds", "Age of the state that all members have on disk.",
             UInt64(cluster.nodes.map(\.lagMs).max() ?? 0) / 1000)
         counter("needletail_cluster_sent_changes", "Changes sent to other nodes.", cluster.sent)
+        counter(
+            "needletail_cluster_sent_bytes", "Bytes of the changes sent to other nodes.",
+            cluster.sentBytes)
         counter("needletail_cluster_merged_changes", "Changes of other nodes.", cluster.merged)
         counter(
             "needletail_cluster_home_moves", "Moves of the home to this node.", cluster.arrivals)

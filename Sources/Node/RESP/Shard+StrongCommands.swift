@@ -144,7 +144,7 @@ extension Shard {
     ) -> Care {
         guard mayWaitForCluster else { return refuse(Self.busy) }
         guard mayPropose(bytes: queue.bytes) else { return refuse(Self.outOfRoom) }
-        var names = (watched ?? []).map { StrongRequest.Name(table: $0.table, key: $0.key) }
+        var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
         for (number, entry) in queue.entries.enumerated() {
             queue.withWords(number) { words in
                 for place in entry.facts.keys(words)

@@ -1,0 +1,168 @@
+import Cluster
+import Identity
+import Journal
+import Keyspace
+import Synchronization
+
+/// Hands a shard's changes to the cluster's thread, once they are safe here. A short record travels
+/// whole, and a long one as a splice where that is possible.
+extension Shard {
+    /// Table clears and users' request counts are local and are not replicated.
+    static func isForThisNode(_ table: TableNumber) -> Bool {
+        table == ReservedTable.cleared || table == ReservedTable.usage
+    }
+
+    /// Queues a local change for replication. Expiries are skipped: each node detects them itself.
+    mutating func share(_ change: Change) {
+        // An eviction that makes room for a merged record is a local change.
+        if store.peers.isMerging, change.kind != .evicted { return }
+        guard change.position > 0, change.kind != .expired, !Self.isForThisNode(change.table)
+        else { return }
+        if change.stamp.origin == store.peers.origin {
+            store.peers.exchange.newestStamp.max(change.stamp.rawValue, ordering: .relaxed)
+        }
+        if change.kind == .updated, change.record.valueCount >= Peers.longBytesMin {
+            return shareLong(change)
+        }
+        if !store.peers.late.isEmpty || !store.peers.spliced.isEmpty {
+            let hash = unsafe store.keyspace.hashing.hash(change.table, change.record.key)
+            store.peers.late[hash] = nil
+            store.peers.spliced[hash] = nil
+        }
+        let record = logRecord(of: change)
+        store.peers.changes.append(
+            Entry(
+                key: [], value: record.travelling, stamp: change.stamp,
+                isTombstone: change.kind != .updated))
+    }
+
+    private mutating func shareLong(_ change: Change) {
+        let hash = unsafe store.keyspace.hashing.hash(change.table, change.record.key)
+        let name = unsafe RecordName(table: change.table, key: Array(change.record.key))
+        let isSplice = change.position == store.keyspace.spliced.position
+        // While a record waits among the late ones, the members lack the base of its splices.
+        guard isSplice, store.peers.late[hash] == nil, !change.record.hasExpiringFields,
+            store.peers.spliced.count < Peers.splicedMax
+        else {
+            if store.peers.late.isEmpty, store.peers.lateDueMs < turn.nowMs {
+                store.peers.lateDueMs = turn.nowMs
+            }
+            store.peers.late[hash] = name
+            store.peers.spliced[hash] = nil
+            return
+        }
+        var record = logRecord(of: change)
+        record.narrow(to: store.keyspace.spliced)
+        var entry = Entry(key: [], value: record.travelling, stamp: change.stamp)
+        entry.isSplice = true
+        store.peers.changes.append(entry)
+        store.peers.spliced[hash] = name
+    }
+
+    /// Encodes a record's current state for replication.
+    static func entry(
+        of record: Record, _ tables: borrowing Tables, _ owners: OwnerNumbers,
+        _ types: ContentTypes, withValue: Bool = true
+    ) -> Entry {
+        let info = tables[record.table]
+        let owner = owners.identifier(of: record.owner.rawValue)
+        let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var logged = unsafe LogRecord(
+            walked: record, slot: Slot.of(record.key, offset: info.slotOffset),
+            owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
+            table: tables.name(record.table) ?? nobody, contentType: types.stored(record))
+        if !withValue { unsafe logged.value = nobody }
+        return Entry(
+            key: [], value: logged.travelling, stamp: record.stamp, isTombstone: record.isTombstone)
+    }
+
+    mutating func lastVersion(of name: RecordName) -> Record? {
+        unsafe name.key.withUnsafeBytes { bytes in
+            unsafe store.keyspace.lastVersion(of: Key(name.table, bytes, store.keyspace.hashing))
+        }
+    }
+
+    /// An expired record travels too, or its former value would stay on the other nodes.
+    mutating func entry(of name: RecordName, withValue: Bool = true) -> Entry? {
+        guard let record = lastVersion(of: name) else { return nil }
+        if Int(record.table) >= store.tables.count { store.registry.update(&store.tables) }
+        return Self.entry(
+            of: record, store.tables, store.owners, store.contentTypes, withValue: withValue)
+    }
+
+    mutating func queueWhole(_ names: some Sequence<RecordName>) {
+        for name in names {
+            if let entry = entry(of: name) { store.peers.changes.append(entry) }
+        }
+    }
+
+    /// Starts to send all that the members need to have this shard's writes up to now.
+    mutating func flushChanges() -> Peers.Flush {
+        queueLate()
+        confirmSplices()
+        return Peers.Flush(
+            count: store.peers.notedCount, confirmation: store.peers.lastConfirmation)
+    }
+
+    private mutating func queueLate() {
+        queueWhole(store.peers.late.values)
+        store.peers.late.removeAll(keepingCapacity: true)
+        store.peers.lateDueMs = turn.nowMs + Peers.lateMs
+    }
+
+    /// Sends the changes that have become safe. Called after the commit point.
+    mutating func sendChanges() {
+        if !store.peers.late.isEmpty, turn.nowMs >= store.peers.lateDueMs || acceptsNoMoreRequests {
+            queueLate()
+        }
+        if acceptsNoMoreRequests { confirmSplices() }
+        sendSafeChanges()
+        if !store.peers.confirmations.isEmpty { tendConfirmations() }
+        answerSyncs()
+        if !store.peers.gate.barriers.isEmpty { passBarriers() }
+    }
+
+    mutating func sendSafeChanges() {
+        let limit = deliverable
+        if !store.peers.changes.isEmpty {
+            store.peers.unsafeChanges.append((store.keyspace.position, store.peers.changes))
+            store.peers.changes = []
+        }
+        while let first = store.peers.unsafeChanges.first, first.position <= limit {
+            store.peers.exchange.queue(.changed(first.entries))
+            store.peers.hasQueued = true
+            store.peers.sentCount += UInt64(first.entries.count)
+            store.peers.unsafeChanges.removeFirst()
+        }
+    }
+
+    /// Called after the turn's replies have left, because the thread may take this processor.
+    @inline(never)
+    mutating func wakeClusterThread() {
+        store.peers.hasQueued = false
+        store.peers.exchange.wakeThread()
+    }
+
+    // MARK: Syncs
+
+    mutating func beginSync(_ number: UInt64) {
+        let flush = flushChanges()
+        let stamp = store.keyspace.step(at: turn.wallMs)
+        let position = store.keyspace.position
+        store.peers.syncs.append(
+            Peers.Sync(number: number, stamp: stamp, position: position, flush: flush))
+        if let keeper = unsafe store.keeper {
+            unsafe keeper.pointee.wantSync(upTo: position, from: 0)
+        }
+    }
+
+    private mutating func answerSyncs() {
+        while let first = store.peers.syncs.first, let keeper = unsafe store.keeper,
+            unsafe keeper.pointee.covers(first.position, from: 0),
+            store.peers.isDone(first.flush)
+        {
+            store.peers.exchange.send(.synced(number: first.number, first.stamp))
+            store.peers.syncs.removeFirst()
+        }
+    }
+}
