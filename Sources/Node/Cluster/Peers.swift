@@ -4,6 +4,12 @@ import Keyspace
 struct RecordName: Hashable {
     var table: TableNumber
     var key: [UInt8]
+
+    /// An array would hash its bytes one by one.
+    func hash(into hasher: inout Hasher) {
+        hasher.combine(table)
+        unsafe key.withUnsafeBytes { unsafe hasher.combine(bytes: $0) }
+    }
 }
 
 /// This shard's side of the cluster: changes on their way to other nodes, and theirs on their way here.

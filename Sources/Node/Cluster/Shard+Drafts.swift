@@ -6,8 +6,8 @@ import Machine
 /// the cluster has agreed on it. The agreed records come back like those of another node.
 extension Shard {
     /// The size and time limits after which a draft accepts no more requests.
-    private static var draftBytesMax: Int { 256 << 10 }
-    private static var draftNsMax: UInt64 { 1_000_000 }
+    private static var draftBytesMax: Int { 768 << 10 }
+    private static var draftNsMax: UInt64 { 3_000_000 }
     /// Strong requests outlive disconnected clients, so the connection limit does not bound them.
     private static var strongRequestsMax: Int { 65_536 }
 
