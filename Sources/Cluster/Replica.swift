@@ -567,8 +567,9 @@ public struct Replica: Sendable {
         guard batch.previous <= position || flaw == .gapIgnored else { return false }
         // The member lost changes that perhaps only this node has. Relay them in our chain before
         // announcing there that we follow the new epoch.
-        if batch.epoch > reached.epoch, reached.epoch > 0, flaw != .lostTailIgnored {
-            // We cannot know what the member recovered in an epoch that we never saw.
+        if batch.epoch > mark.epoch, reached.epoch > 0, flaw != .lostTailIgnored {
+            // We cannot know what the member recovered in an epoch that we never saw. If a copy has
+            // begun the new epoch, `reached` no longer shows what we had of the old one.
             let isSure = batch.epoch == reached.epoch + 1
             if !isSure || reached > batch.start.recovered { oweRelay(&records) }
         }
@@ -672,12 +673,12 @@ public struct Replica: Sendable {
     public mutating func finishCopy(_ records: inout some Records) {
         guard let (copy, isNewEpoch) = copying else { return }
         copying = nil
-        var isOvertaken = false
+        var hasOtherEpoch = false
         for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
             guard let member = members[origin] else { continue }
-            // The member lost writes after this copy was made. The copy may contain them, so this
-            // node must relay them.
-            if member.cursor.mark.epoch > cursor.mark.epoch { isOvertaken = true }
+            // The member has restarted. The side with the older epoch may hold writes that it lost.
+            let epoch = member.cursor.mark.epoch
+            if epoch > 0, epoch != cursor.mark.epoch { hasOtherEpoch = true }
             guard cursor.mark > member.cursor.mark, !member.isLeaving else { continue }
             var cursor = cursor
             cursor.begun = max(cursor.begun, member.cursor.begun)
@@ -693,7 +694,7 @@ public struct Replica: Sendable {
             records.dropTombstones(upTo: horizon)
             records.keepJoined(complete: copied)
         }
-        if isNewEpoch || isOvertaken { oweRelay(&records) }
+        if isNewEpoch || hasOtherEpoch { oweRelay(&records) }
     }
 
     // MARK: Members

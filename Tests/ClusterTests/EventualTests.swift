@@ -54,6 +54,10 @@ private struct NoRecords: Records {
         _ = try EventualTrial.run(seed: seed)
     }
 
+    @Test func `a copy that never ends does not hide what a member lost in a crash`() throws {
+        _ = try EventualTrial.run(seed: 2_000_144_879)
+    }
+
     @Test(arguments: [15_863, 26_109, 64_587] as [UInt64])
     func `a write that reached only a copy comes back to its node after a crash`(_ seed: UInt64)
         throws
