@@ -257,8 +257,9 @@ public enum Trim {
         min(synced.min() ?? 0, last > 0 ? last - 1 : 0)
     }
 
-    /// The first message that has to stay if members that are left behind take a copy. `synced` is how far
-    /// each living member is. A majority always has the trimmed messages; nil: there is no majority.
+    /// The first message to keep. A majority has synced all earlier ones, and a member that lacks
+    /// them must take a copy. `synced` holds each living member's last synced sequence. Returns nil
+    /// if no majority is alive.
     public static func before(synced: [UInt64], members: Int, waitsForAll: Bool) -> UInt64? {
         guard 2 * synced.count > members else { return nil }
         return waitsForAll ? synced.min() : synced.sorted(by: >)[members / 2]

@@ -84,7 +84,7 @@ public struct LogRecord {
     /// it applies to may have been gone before the walk reached it.
     public var isOvertaken = false
     public var table: UnsafeRawBufferPointer
-    /// Empty unless the value is bytes.
+    /// Empty unless `valueKind` is `.bytes`.
     public var contentType: UnsafeRawBufferPointer
     public var key: UnsafeRawBufferPointer
     public var value: UnsafeRawBufferPointer

@@ -54,8 +54,8 @@ extension Keyspace {
     public mutating func restore(_ stamp: Stamp) { clock.restore(stamp) }
 
     /// Stores `incoming` if it is newer than the existing record. Owners and conditions were
-    /// checked where the write was decided. `isLogged` is false while the journal is read: it has
-    /// the record already.
+    /// checked where the write was decided. Pass `isLogged: false` during replay, because the
+    /// journal already has the record.
     public mutating func apply(
         _ incoming: borrowing Incoming, at now: Int64, isLogged: Bool
     ) -> Applied {

@@ -50,10 +50,9 @@ extension Keyspace {
     ) -> Applied {
         begin(expecting: 0)
         if lastVersion(of: incoming.key)?.hasExpiringFields == true { return .changed }
-        // The origin has checked the size. The copy here may have more spare pages.
-        let bytesMax = writtenBytesMax
-        (isRestoring, isOverfull, writtenBytesMax) = (true, true, 2 * bytesMax)
-        defer { (isRestoring, writtenBytesMax) = (false, bytesMax) }
+        isRestoring = true
+        isOverfull = true
+        defer { isRestoring = false }
         let applied = apply(incoming, splicing: splice, on: base, at: now, isLogged: true)
         if applied == .taken {
             spliced = SplicedChange(position: position, base: base, splice: splice)

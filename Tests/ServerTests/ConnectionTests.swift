@@ -118,7 +118,7 @@ import Testing
             #expect(figures.isSanitized || woken <= 3)
             #expect(ticks <= 1)
             if environment("NEEDLETAIL_BINARY")?.contains("release") == true && shape.shards == 1 {
-                // The node releases the pages of its start at growing intervals.
+                // The node releases its start-up memory gradually.
                 try eventually { figures.isSanitized || server.figures.residentKiB <= 6 * 1024 }
             }
             for client in idle { #expect(try client.ask("GET", "/health").status == 200) }

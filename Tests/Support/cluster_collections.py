@@ -1,9 +1,9 @@
 """Long values travel between nodes as changes."""
 import random
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 
-from cluster_nodes import Redis, eventually
+from cluster_nodes import Redis, Refusal, eventually
 from cluster_operation import gauge
 from cluster_promises import BRIEF, LONG, same, settle
 from durable_node import Failure
@@ -97,3 +97,28 @@ def a_member_that_lacks_the_base_of_a_change_gets_the_whole_collection(nodes, sp
         node.wait_ready()
     collections.check()
     same(nodes[2].redis("ZCARD", "ranks"), len(NAMES) + 20)
+
+
+@LONG.append
+def a_collection_that_two_nodes_fill_stays_within_one_message(nodes, spare):
+    fields = iter(range(1000))
+    for node, count in [(nodes[0], 300), *[(node, 200) for node in nodes[:2] * 3]]:
+        with closing(Redis(node)) as redis, suppress(Refusal):
+            for _ in range(count):
+                redis("HSET", "full", next(fields), "v" * 30_000)
+            # The hash travels whole, so its copies have different spare room.
+            redis.pipeline(("HEXPIRE", "full", 999, "FIELDS", 1, 1), ("HPERSIST", "full", "FIELDS", 1, 1))
+    settle(nodes)
+    same(len({node.redis("HLEN", "full") for node in nodes}), 1)
+    same(nodes[0].redis("HLEN", "full") * 30_000 < 14 << 20, True)
+    nodes[0].redis("DEL", "full")
+
+
+@LONG.append
+def a_change_that_is_longer_than_its_collection_travels_whole(nodes, spare):
+    nodes[0].redis("HSET", "again", "field", "v" * 5000)
+    settle(nodes)
+    before = sent_bytes(nodes)
+    nodes[0].redis("HSET", "again", *["field", "w" * 5000] * 100)
+    settle(nodes)
+    same((nodes[1].redis("HGET", "again", "field")[0], sent_bytes(nodes) - before < 200_000), ("w", True))

@@ -146,14 +146,16 @@ extension Keyspace {
         return unsafe PagedMembers(Ground(reading: record.value), valueBytes: record.valueCount)
     }
 
-    /// Adds at least `pages` pages to a collection. The record may move. 0: there is no memory for it.
+    /// Adds `pages` pages or more, up to the size limit. The record may move. 0: it cannot grow.
     private mutating func widen(_ ref: Ref, by pages: Int, _ key: Key) -> Ref {
         let record = records[ref]
         let isLarge = arena.isLarge(ref)
         // A large block usually grows in place, and then only its used part costs memory.
         let share = paged(ref).pages.capacity / (isLarge ? 16 : 4)
-        let bytes = record.valueCount + max(pages, share) * MemberPages.pageBytes
-        guard bytes <= writtenBytesMax else { return 0 }
+        // Every copy of a collection can grow to the same limit, whatever steps it took before.
+        let pagesLeft = (writtenBytesMax - record.valueCount) / MemberPages.pageBytes
+        guard pagesLeft > 0 else { return 0 }
+        let bytes = record.valueCount + min(max(pages, share), pagesLeft) * MemberPages.pageBytes
         let head = record.head
         let old = record.blockBytes
         let new = unsafe head.blockBytes(key.bytes.count, bytes)

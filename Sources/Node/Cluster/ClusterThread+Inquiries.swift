@@ -12,8 +12,8 @@ struct Inquiry: Sendable {
         case versions([Entry])
     }
 
-    /// Syncs and moves of the home wait for the answer about versions.
-    static let versionsMs: Int64 = 500
+    /// Short, because syncs and moves of the home wait for the answer.
+    static let versionsTimeoutMs: Int64 = 500
 
     var subject: Subject
     var shard: Int
@@ -65,7 +65,7 @@ extension ClusterThread {
                 question = .askVersions(id: id, versions)
                 silent = others.filter { inquiry.counts[$0] == nil }
                 isLate =
-                    abs(nowMs - inquiry.beganMs) >= Inquiry.versionsMs
+                    abs(nowMs - inquiry.beganMs) >= Inquiry.versionsTimeoutMs
                     || !living.isSuperset(of: silent)
                 result = silent.isEmpty ? 0 : nil
             }

@@ -85,7 +85,7 @@ final class ClusterThread {
     /// The size limit for changes that wait for the engine.
     private static let outboxBytesMax = 64 << 20
 
-    // Walks and copies.
+    // Scans of this node's records, and the copy that it takes from another member.
     var walks: [UInt64: Walking] = [:]
     var copying: Copying?
     var oldGaps: [Origin: (mark: Mark, sinceMs: Int64)] = [:]

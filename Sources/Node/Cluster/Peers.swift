@@ -17,18 +17,18 @@ struct RecordName: Hashable {
     /// Records from this length on travel as splices, or whole at most every `lateMs`.
     static let longBytesMin = 4096
     static let lateMs: UInt64 = 100
-    /// Bounds the question about spliced records, which is one message.
+    /// All spliced records must fit in one `askVersions` message.
     static let splicedMax = 4096
     /// How long a shard may merge in one turn.
     static let mergeNsMax: UInt64 = 500_000
-    /// The size and time limits for one slice of a walk.
+    /// The size and time limits for one slice of a walk or a delivery.
     static let sliceBytes = 256 << 10
     static let sliceNsMax: UInt64 = 500_000
 
-    /// The changes and the confirmations that were begun up to some moment.
+    /// A flush is done when this many changes are sent and the deliveries up to this one have ended.
     struct Flush {
-        var count: UInt64 = 0
-        var confirmation: UInt64 = 0
+        var changeCount: UInt64 = 0
+        var delivery: UInt64 = 0
     }
 
     struct Sync {
@@ -65,11 +65,11 @@ struct RecordName: Hashable {
     /// Long records that are due to be sent whole, by the hash of their key.
     var late: [UInt64: RecordName] = [:]
     var lateDueMs: UInt64 = 0
-    /// Records that were sent as splices since the last confirmation began.
+    /// Records that were sent as splices since the last flush.
     var spliced: [UInt64: RecordName] = [:]
     /// Oldest first.
-    var confirmations: [Confirmation] = []
-    var lastConfirmation: UInt64 = 0
+    var deliveries: [Delivery] = []
+    var lastDelivery: UInt64 = 0
     /// The number of changes sent to the cluster thread, and the total including pending changes.
     var sentCount: UInt64 = 0
     var notedCount: UInt64 {
@@ -99,7 +99,9 @@ struct RecordName: Hashable {
 
     init(_ exchange: ClusterExchange) { self.exchange = exchange }
 
+    var isSendingWhole: Bool { deliveries.contains { $0.step == .sendWhole } }
+
     func isDone(_ flush: Flush) -> Bool {
-        sentCount >= flush.count && confirmations.first?.number ?? .max > flush.confirmation
+        sentCount >= flush.changeCount && deliveries.first?.number ?? .max > flush.delivery
     }
 }

@@ -15,6 +15,7 @@ extension Shard {
             if !store.peers.parcels.isEmpty {
                 return max(store.peers.retryMs, turn.nowMs)
             }
+            if store.peers.isSendingWhole { return turn.nowMs }
             if !store.peers.gate.barriers.isEmpty { return turn.nowMs + 1 }
             if !store.peers.late.isEmpty { return store.peers.lateDueMs }
             return store.peers.requests.isEmpty ? nil : store.peers.requests[0].endMs
@@ -26,7 +27,7 @@ extension Shard {
         if store.peers.exchange.hasParcels(for: number) {
             store.peers.parcels += store.peers.exchange.take(for: number)
         }
-        // The shard can take nothing before its own files are read.
+        // Parcels wait until the shard has loaded its own files.
         guard !store.peers.parcels.isEmpty, unsafe store.keeper != nil,
             turn.nowMs >= store.peers.retryMs
         else { return }
@@ -188,7 +189,9 @@ extension Shard {
             : store.keyspace.merge(incoming, at: turn.wallMs)
         if store.keyspace.changeCount > 0 { recordChanges() }
         // A half-applied splice must not count as its result. The origin will send the whole record.
-        if isSplice, applied == .outOfMemory { store.keyspace.forget(key, upTo: record.stamp) }
+        if isSplice, applied == .outOfMemory, record.valueKind.hasMembers {
+            store.keyspace.forget(key, upTo: record.stamp)
+        }
         if applied == .taken, table < ReservedTable.count { takeEffect(record, in: table) }
     }
 

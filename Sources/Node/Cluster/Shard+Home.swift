@@ -164,7 +164,7 @@ extension Shard {
             }
             let position = store.keyspace.position
             unsafe store.keeper?.pointee.wantSync(upTo: position, from: 0)
-            condition = .synced(position, untilMs: turn.nowMs + UInt64(Inquiry.versionsMs))
+            condition = .synced(position, untilMs: turn.nowMs + UInt64(Inquiry.versionsTimeoutMs))
         case .closed:
             // The connections that have waited get one turn first.
             if store.peers.gate.openedTurn == turn.number { return false }
@@ -203,7 +203,7 @@ extension Shard {
             else { return false }
             condition = .sent(flushChanges())
             sendSafeChanges()
-            tendConfirmations()
+            tendDeliveries()
             return isMet(&condition)
         case .sent(let flush): return store.peers.isDone(flush)
         case .synced(let position, _):

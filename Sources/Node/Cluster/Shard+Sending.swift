@@ -42,7 +42,8 @@ extension Shard {
         let isSplice = change.position == store.keyspace.spliced.position
         // While a record waits among the late ones, the members lack the base of its splices.
         guard isSplice, store.peers.late[hash] == nil, !change.record.hasExpiringFields,
-            store.peers.spliced.count < Peers.splicedMax
+            unsafe store.keyspace.spliced.splice.inserted.count < change.record.valueCount,
+            store.peers.spliced.count < Peers.splicedMax || store.peers.spliced[hash] != nil
         else {
             if store.peers.late.isEmpty, store.peers.lateDueMs < turn.nowMs {
                 store.peers.lateDueMs = turn.nowMs
@@ -90,34 +91,17 @@ extension Shard {
             of: record, store.tables, store.owners, store.contentTypes, withValue: withValue)
     }
 
-    mutating func queueWhole(_ names: some Sequence<RecordName>) {
-        for name in names {
-            if let entry = entry(of: name) { store.peers.changes.append(entry) }
-        }
-    }
-
-    /// Starts to send all that the members need to have this shard's writes up to now.
-    mutating func flushChanges() -> Peers.Flush {
-        queueLate()
-        confirmSplices()
-        return Peers.Flush(
-            count: store.peers.notedCount, confirmation: store.peers.lastConfirmation)
-    }
-
-    private mutating func queueLate() {
-        queueWhole(store.peers.late.values)
-        store.peers.late.removeAll(keepingCapacity: true)
-        store.peers.lateDueMs = turn.nowMs + Peers.lateMs
-    }
-
     /// Sends the changes that have become safe. Called after the commit point.
     mutating func sendChanges() {
-        if !store.peers.late.isEmpty, turn.nowMs >= store.peers.lateDueMs || acceptsNoMoreRequests {
-            queueLate()
+        if acceptsNoMoreRequests {
+            _ = flushChanges()
+        } else if !store.peers.late.isEmpty, turn.nowMs >= store.peers.lateDueMs,
+            !store.peers.isSendingWhole
+        {
+            deliverLate()
         }
-        if acceptsNoMoreRequests { confirmSplices() }
         sendSafeChanges()
-        if !store.peers.confirmations.isEmpty { tendConfirmations() }
+        if !store.peers.deliveries.isEmpty { tendDeliveries() }
         answerSyncs()
         if !store.peers.gate.barriers.isEmpty { passBarriers() }
     }

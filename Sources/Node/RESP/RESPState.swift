@@ -13,8 +13,8 @@ import Wire
     var text = ByteRoom()
     /// A buffer to build a collection in, before it is stored or sent as a reply.
     var members = MemberBuffer()
-    /// The records that other shards have lent to the current command: the words that carry them,
-    /// and the position of each key's block in those words.
+    /// Copies of other shards' records that the current command reads. `words` holds the encoded
+    /// records, and `places` maps each key to the index of its record.
     var lent: (words: RESPWords, places: [[UInt8]: Int])? = nil
     /// Clients that wait for elements of this shard's keys.
     var waiting = WaitingClients()

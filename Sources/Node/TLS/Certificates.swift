@@ -125,7 +125,7 @@ struct CertificateFailure: Error, CustomStringConvertible {
     let description: String
 }
 
-/// What the files held when they were last usable.
+/// The last valid contents of the certificate, key and client CA files.
 private struct LoadedCertificate {
     let identity: TLSIdentity
     let clientAuthorities: [UInt8]?

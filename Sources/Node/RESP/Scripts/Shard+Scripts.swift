@@ -3,8 +3,8 @@ import Machine
 import Synchronization
 import Wire
 
-/// EVAL and its like. A script is a command of a transaction that consists of further commands: it holds
-/// its locks until it ends, and its changes are logged and published together. See docs/scripts.md.
+/// EVAL, FCALL and their variants. A script runs its commands inside one transaction. It holds its
+/// locks until it ends, and its changes are logged and published together. See docs/scripts.md.
 extension Shard {
     static var noScript: StaticString { "NOSCRIPT No matching script. Please use EVAL." }
     static var busyScript: StaticString {
