@@ -6,6 +6,8 @@ extension Keyspace {
     /// Applies the edits in `command.splice` to the key's collection. Creates a missing collection
     /// with the kind of `command.value`, and deletes a collection that loses its last member. The
     /// caller has checked that the key holds no other kind of value.
+    ///
+    /// The reply is `found`, and nothing is written, if a paged sorted set has all the scores already.
     mutating func edit(_ command: borrowing Command, at now: Int64) -> Reply {
         let keyCount = unsafe command.key.bytes.count
         guard keyCount > 0, keyCount <= Key.bytesMax else { return Reply(.tooLarge) }
@@ -24,7 +26,10 @@ extension Keyspace {
         head.stamp = clock.next(at: now)
         head.created = live?.created ?? head.stamp
         let base = live?.stamp
-        let made = unsafe change(command.splice.inserted, head, command.key, over: ref, live)
+        let made = unsafe change(
+            command.splice.inserted, head, command.key, over: ref, live,
+            skipsSame: head.kind == .sortedSet)
+        if made.isSame { return Reply(.found, records[made.ref]) }
         guard made.ref != 0 else { return Reply(made.isEmpty ? .missing : .outOfMemory) }
         if made.isEmpty {
             let tombstone = bury(
@@ -87,15 +92,17 @@ extension Keyspace {
         var isEmpty = false
         /// How many bytes of the changes were carried out: all, unless memory ran out amid them.
         var edited: Int
+        /// Every member was there as the edits put it, and the record is untouched.
+        var isSame = false
     }
 
     mutating func change(
         _ edits: UnsafeRawBufferPointer, _ head: Record.Head, _ key: Key, over ref: Ref,
-        _ live: Record?
+        _ live: Record?, skipsSame: Bool = false
     ) -> Made {
         let old = live.map { unsafe Members($0.value) } ?? Members(none: head.kind)
         invariant(old.kind == head.kind, "a change of another kind of collection than there is")
-        if old.isPaged { return unsafe changePages(edits, head, key, ref) }
+        if old.isPaged { return unsafe changePages(edits, head, key, ref, skipsSame) }
         random = random &* 0x9E37_79B9_7F4A_7C15 &+ 0x632B_E59B_D9B4_E019
         members.begin(with: old, seed: random)
         var place = 0
@@ -117,7 +124,8 @@ extension Keyspace {
     // MARK: Editing large collections in place
 
     private mutating func changePages(
-        _ edits: UnsafeRawBufferPointer, _ head: Record.Head, _ key: Key, _ first: Ref
+        _ edits: UnsafeRawBufferPointer, _ head: Record.Head, _ key: Key, _ first: Ref,
+        _ skipsSame: Bool
     ) -> Made {
         var ref = first
         // Members can be removed at the memory limit, too. An edit that needs more pages requests
@@ -127,6 +135,7 @@ extension Keyspace {
         else { return Made(ref: 0, edited: 0) }
         var place = 0
         var edited = 0
+        var isSame = skipsSame && edits.count > 0
         while let edit = unsafe MemberEdits.edit(edits, head.kind, at: &place) {
             var outcome = paged(ref).carryOut(edit)
             while case .needs(let pages) = outcome {
@@ -136,8 +145,10 @@ extension Keyspace {
                 ref = wider
                 outcome = paged(ref).carryOut(edit)
             }
+            if edit.isRemoval || outcome != .done(0, isChanged: false) { isSame = false }
             edited = place
         }
+        if isSame { return Made(ref: ref, edited: edited, isSame: true) }
         return finish(ref, head, key, edited)
     }
 

@@ -128,35 +128,38 @@ struct MemberForm {
     func place(
         of probe: MemberTree.Probe, from start: Int, to end: Int
     ) -> (at: Int, index: Int) {
+        let score = MemberForm.score(ofKey: probe.key)
         var at = start
         var index = 0
         while at < end {
-            let first = ground.u8(at)
-            guard first < 240, isPadded else {
-                guard comes(at, before: probe) else { break }
-                at = self.end(at)
-                index += 1
-                continue
-            }
-            let scoreAt = at + 1 + first
+            if isPadded { (at, index) = skip(below: score, from: at, index, to: end) }
+            guard at < end, comes(at, before: probe) else { break }
+            at = self.end(at)
+            index &+= 1
+        }
+        return (at, index)
+    }
+
+    /// Skips the members of a page that have short names and lower scores. ZADD spends its time
+    /// here, so the loop calls nothing.
+    @inline(__always)
+    private func skip(
+        below score: Double, from start: Int, _ index: Int, to end: Int
+    ) -> (at: Int, index: Int) {
+        var (at, index) = (start, index)
+        while at < end, ground.u8(at) < 240 {
+            let scoreAt = at &+ 1 &+ ground.u8(at)
             let bytes = ground.u8(scoreAt)
-            let word = ground.u64(scoreAt + 1)
-            // A whole number of up to seven bytes, with its sign.
-            let unused = UInt64(64 - 8 * bytes)
-            let key =
-                bytes == 8
-                ? MemberForm.orderKey(Double(bitPattern: word))
-                : bytes == 0
-                    ? 1 << 63
-                    : MemberForm.orderKey(Double(Int64(bitPattern: word &<< unused) &>> unused))
-            if key > probe.key { break }
-            if key == probe.key,
-                unsafe compareNames(ground.bytes(at + 1, first), probe.name) >= 0
-            {
-                break
+            let word = ground.u64(scoreAt &+ 1)
+            if _fastPath(bytes & 7 != 0) {
+                // A whole number of up to seven bytes, with its sign.
+                let unused = Int64(64 &- 8 &* bytes)
+                guard Double((Int64(bitPattern: word) &<< unused) &>> unused) < score else { break }
+            } else {
+                guard (bytes == 0 ? 0 : Double(bitPattern: word)) < score else { break }
             }
-            at = scoreAt + 1 + bytes
-            index += 1
+            at = scoreAt &+ 1 &+ bytes
+            index &+= 1
         }
         return (at, index)
     }
@@ -271,6 +274,12 @@ struct MemberForm {
     static func orderKey(_ score: Double) -> UInt64 {
         let bits = (score + 0).bitPattern
         return bits >> 63 == 0 ? bits | 1 << 63 : ~bits
+    }
+
+    /// The inverse of `orderKey`. A key beyond the infinities gives NaN.
+    @inline(__always)
+    private static func score(ofKey key: UInt64) -> Double {
+        Double(bitPattern: key >> 63 == 0 ? ~key : key ^ 1 << 63)
     }
 
     // MARK: Writing

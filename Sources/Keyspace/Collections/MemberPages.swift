@@ -43,7 +43,7 @@ struct MemberPages {
     static func valueBytes(_ pages: Int) -> Int { headBytes + pages * pageBytes }
 
     @inline(__always)
-    static func offset(_ page: Int) -> Int { headBytes + (page - 1) * pageBytes }
+    static func offset(_ page: Int) -> Int { headBytes &+ (page &- 1) &* pageBytes }
 
     var used: Int { ground.u32(MemberPages.usedAt) }
     var free: Int { ground.u32(MemberPages.freeAt) }

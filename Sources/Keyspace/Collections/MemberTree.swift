@@ -110,7 +110,7 @@ struct MemberTree {
         ground.put16(MemberPages.offset(inner), count)
     }
     @inline(__always) func child(_ inner: Int, _ place: Int) -> Int {
-        MemberPages.offset(inner) + MemberTree.childrenAt + place * MemberTree.childBytes
+        MemberPages.offset(inner) &+ MemberTree.childrenAt &+ place &* MemberTree.childBytes
     }
     @inline(__always) func page(_ inner: Int, _ place: Int) -> Int {
         ground.u32(child(inner, place) + 16)
@@ -156,8 +156,8 @@ struct MemberTree {
     private func place(of probe: Probe, in inner: Int, levelsBelow: Int) -> Int {
         var low = 0
         var high = children(inner)
-        while high - low > 1 {
-            let middle = (low + high) / 2
+        while high &- low > 1 {
+            let middle = (low &+ high) >> 1
             let at = child(inner, middle)
             let key = ground.u64(at)
             var isAfter = key > probe.key

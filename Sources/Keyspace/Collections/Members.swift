@@ -15,7 +15,7 @@ public struct Members {
     let ground: Ground
     let valueBytes: Int
     let form: MemberForm
-    let isPaged: Bool
+    public let isPaged: Bool
     public let count: Int
 
     @inline(__always)

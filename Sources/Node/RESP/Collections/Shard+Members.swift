@@ -75,6 +75,7 @@ extension Shard {
             }
             guard !isGone, let record = reply.record else { return 0 }
             return unsafe Members(record.value).count
+        case .found: return reply.record.map { unsafe Members($0.value).count } ?? 0
         case .missing: return 0
         default:
             writeFailure(reply.status, into: &out)

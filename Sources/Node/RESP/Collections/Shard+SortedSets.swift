@@ -306,6 +306,9 @@ extension Shard {
     private mutating func addScores(
         _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
     ) {
+        if words.count == 4, let score = unsafe RESPNumber.double(words[2]) {
+            return addScore(score, words, context, into: &out)
+        }
         var options = AddOptions()
         var first = 2
         while first < words.count {
@@ -342,6 +345,23 @@ extension Shard {
             return out.error("ERR INCR option supports a single increment-element pair")
         }
         addScores(options, words, from: first, context, into: &out)
+    }
+
+    /// ZADD of one member, without options. A paged set is searched only once, by the edit.
+    private mutating func addScore(
+        _ score: Double, _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
+    ) {
+        guard let members = unsafe lookMembers(words[1], .sortedSet, context, into: &out)
+        else { return }
+        if !members.isPaged, unsafe members.score(of: words[3]) == score {
+            return unsafe replyUnchanged(words[1], context, into: &out)
+        }
+        let before = members.count
+        var edits = unsafe MemberEdits(in: editsRoom(words, from: 3))
+        unsafe edits.put(words[3], score)
+        guard let count = unsafe edit(words[1], context, .sortedSet, edits, .zadd, into: &out)
+        else { return }
+        out.integer(count == before ? 0 : 1)
     }
 
     private mutating func increaseScore(
