@@ -127,9 +127,16 @@ static void add(lua_State *L, script *s, const void *bytes, size_t count) {
     }
 }
 
+static size_t head_text(char kind, long long number, char text[32]) {
+    text[0] = kind;
+    size_t count = 1 + (size_t)whole_text(number, text + 1);
+    memcpy(text + count, "\r\n", 2);
+    return count + 2;
+}
+
 static void add_head(lua_State *L, script *s, char kind, long long number) {
     char text[32];
-    add(L, s, text, (size_t)snprintf(text, sizeof text, "%c%lld\r\n", kind, number));
+    add(L, s, text, head_text(kind, number, text));
 }
 
 static void add_bulk(lua_State *L, script *s, const char *text, size_t count) {
@@ -165,8 +172,8 @@ static size_t begin_many(lua_State *L, script *s) {
 }
 
 static void end_many(script *s, size_t start, char kind, int count) {
-    char head[16];
-    size_t size = (size_t)snprintf(head, sizeof head, "%c%d\r\n", kind, count);
+    char head[32];
+    size_t size = head_text(kind, count, head);
     char *to = s->out.at + start - 13;
     memmove(to + size, s->out.at + start, s->out.count - start);
     memcpy(to, head, size);

@@ -355,6 +355,7 @@ void script_begin(script *s, const char *name, int version) {
     s->source = NULL;
     s->version = version;
     s->reply_version = 2;
+    s->argument_counts[0] = s->argument_counts[1] = 0;
     bytes_clear(&s->arguments);
     bytes_clear(&s->out);
     bytes_clear(&s->log);
@@ -382,12 +383,14 @@ void script_add(script *s, int is_key, const void *bytes, size_t count) {
     if (!bytes_add(to, &kind, 1) || !bytes_add(to, &count, sizeof count)
         || !bytes_add(to, bytes, count)) {
         to->count = before;
+        return;
     }
+    s->argument_counts[(int)kind]++;
 }
 
 // Pushes KEYS or ARGV.
 static void push_array(lua_State *L, script *s, int keys) {
-    lua_newtable(L);
+    lua_createtable(L, s->argument_counts[keys], 0);
     int number = 0;
     for (size_t at = 0; at < s->arguments.count;) {
         int is_key = s->arguments.at[at];
@@ -643,9 +646,19 @@ const char *script_log(script *s, int *level) {
 
 // MARK: Numbers
 
+int whole_text(long long number, char text[21]) {
+    unsigned long long left = number < 0 ? -(unsigned long long)number : (unsigned long long)number;
+    char digits[20], *end = digits + sizeof digits, *at = end;
+    do *--at = (char)('0' + left % 10); while (left /= 10);
+    if (number < 0) *--at = '-';
+    memcpy(text, at, (size_t)(end - at));
+    text[end - at] = 0;
+    return (int)(end - at);
+}
+
 int number_text(double number, char text[64]) {
     if (number >= -9.2e18 && number <= 9.2e18 && number == (double)(long long)number) {
-        return snprintf(text, 64, "%lld", (long long)number);
+        return whole_text((long long)number, text);
     }
     for (int digits = 15; digits <= 17; digits++) {
         int count = snprintf(text, 64, "%.*g", digits, number);

@@ -24,6 +24,8 @@ void bytes_clear(struct bytes *b);
 // A number as commands and replies write it: whole ones without a point, others with the fewest digits that
 // give the same number again.
 int number_text(double number, char text[64]);
+// Writes what "%lld" would. snprintf takes a thousand instructions for that.
+int whole_text(long long number, char text[21]);
 
 void open_redis(lua_State *L);
 // Pushes the value of a reply in RESP.
@@ -58,6 +60,8 @@ struct script {
     size_t source_count;
     // Elements of KEYS and ARGV: a byte that says which, the length, the bytes.
     struct bytes arguments;
+    // The lengths of ARGV and KEYS.
+    int argument_counts[2];
     int version;
     // redis.setresp: the version of replies to the script.
     int reply_version;

@@ -226,4 +226,22 @@ import Wire
         _ = try other.ask("RPUSH", "jobs", "a")
         #expect(try other.ask("LLEN", "jobs") == "1")
     }
+
+    @Test(arguments: [3, 500])
+    func `ZADD of the score that a member has changes nothing`(count: Int) throws {
+        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let redis = try RESPCaller(server)
+        _ = try redis.ask(["ZADD", "z"] + (0..<count).flatMap { ["\($0)", "m\($0)"] })
+        for (score, name, added, exec) in [
+            ("2", "m2", "0", "[]"), ("-0", "m0", "0", "[]"), ("-1.5", "m2", "0", "nil"),
+            ("-300", "new", "1", "nil"),
+        ] {
+            _ = try redis.ask("WATCH", "z")
+            #expect(try redis.ask("ZADD", "z", score, name) == added)
+            _ = try redis.ask("MULTI")
+            #expect(try redis.ask("EXEC") == exec)
+        }
+        #expect(try redis.ask("ZRANGE", "z", "0", "3") == "[new m2 m0 m1]")
+        #expect(server.answers)
+    }
 }

@@ -186,4 +186,41 @@ import Wire
         #expect(try redis.ask("INCR", "b") == "QUEUED")
         #expect(try redis.ask("EXEC") == "[OK 3 2]")
     }
+
+    @Test(arguments: ["for i = 1, 300000 do end", "redis.call('PUBLISH', 'c', 'm')", ""])
+    func `pipelined scripts stay atomic and in order, whatever they do between two writes`(
+        _ between: String
+    ) throws {
+        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let script = "redis.call('INCR', KEYS[1]) \(between) return redis.call('INCR', KEYS[1])"
+        let pair = [["EVAL", script, "1", "n"], ["GET", "n"]].flatMap {
+            RESPCaller.bytes($0.map { Array($0.utf8) })
+        }
+        let callers = try (0..<3).map { _ in try RESPCaller(server) }
+        for caller in callers { try caller.client.send((0..<5).flatMap { _ in pair }) }
+        for caller in callers {
+            let seen = try (0..<10).map { _ in Int(RESPCaller.text(try caller.hear())) ?? 1 }
+            #expect(seen == seen.sorted() && seen.allSatisfy { $0 % 2 == 0 })
+        }
+        #expect(try callers[0].ask("GET", "n") == "30")
+    }
+
+    @Test func `a script reads and returns a long value`() throws {
+        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let redis = try RESPCaller(server)
+        let long = String(repeating: "x", count: 100_000)
+        _ = try redis.ask("SET", "k", long)
+        #expect(try redis.ask("EVAL", "return redis.call('GET', KEYS[1])", "1", "k") == long)
+        #expect(server.answers)
+    }
+
+    @Test func `a script that repeats a refused command can be killed`() throws {
+        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let (looper, other) = (try RESPCaller(server), try RESPCaller(server))
+        try looper.say("EVAL", "while true do redis.pcall('nothing') end", "0")
+        #expect(
+            becomes(withinMs: 20_000, everyMs: 5) { (try? other.ask("SCRIPT", "KILL")) == "OK" })
+        #expect(RESPCaller.text(try looper.hear()).contains("killed"))
+        #expect(server.answers)
+    }
 }

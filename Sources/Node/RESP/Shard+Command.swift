@@ -334,6 +334,7 @@ extension Shard {
         case .eval, .evalsha, .evalRO, .evalshaRO, .fcall, .fcallRO:
             countCommand(facts)
             guard unsafe hasScript(facts, words, into: &state.pointee.out) else { return true }
+            if unsafe runDirectly(line, session, facts, words) { return true }
             return unsafe coordinate(line, session, facts, words)
         default:
             let context = unsafe session.pointee.context

@@ -157,11 +157,26 @@ extension Shard {
         unsafe transaction.pointee.reply = reply
         unsafe transaction.pointee.decided = logEnd(
             TransactionEnd(id: transaction.pointee.id, others: others))
+        if unsafe mayEndAtOnce(transaction) {
+            if let index = unsafe connection(of: transaction.pointee.ticket) {
+                transport.line(index).revealedTurn = turn.number
+            }
+            return unsafe end(transaction, reply)
+        }
         let resp = unsafe resp
         unsafe resp.pointee.decided.append(transaction)
         guard store.hasStrongTables else { return }
         // The parts on other shards are synced, but they count only with the end record.
         for entry in unsafe transaction.pointee.queue.entries { syncIfStrong(entry.context.table) }
+    }
+
+    /// A script on this shard alone is safe at the turn's commit point, like a plain write. If it
+    /// kept its locks until then, only one script a turn would get a busy key.
+    private func mayEndAtOnce(_ transaction: UnsafeMutablePointer<RESPTransaction>) -> Bool {
+        guard !store.commitPoint.waitsForDisk, !store.hasStrongTables else { return false }
+        let shard = number
+        return unsafe transaction.pointee.kind == .single && transaction.pointee.queue.runsScripts
+            && transaction.pointee.claims.allSatisfy { $0.shard == shard }
     }
 
     /// Whether the reply to a committed transaction can be sent.

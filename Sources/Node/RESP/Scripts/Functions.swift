@@ -130,9 +130,11 @@ extension FunctionLibrary {
         else { return failure("\(Shard.outOfRoom)") }
         machine.begin(digits, version: 2)
         machine.call(function: [])
+        machine.beginSlice()
         var event = machine.run(text)
         for _ in 0..<slicesMax {
             guard case .rests = event else { break }
+            machine.beginSlice()
             event = machine.run()
         }
         guard case .ended = event else { return failure("ERR FUNCTION LOAD timeout") }

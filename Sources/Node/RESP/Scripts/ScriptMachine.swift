@@ -16,6 +16,8 @@ import Wire
     let forgotten: Int
     private let script: OpaquePointer
     private let held: HeldBytes
+    /// The script rests at this time, however many commands it has called until then.
+    private var sliceEndNs: UInt64 = 0
 
     /// nil: there is no memory for an interpreter.
     init?(owner: Principal, forgotten: Int, countedIn state: UnsafeMutablePointer<NodeState>) {
@@ -34,7 +36,8 @@ import Wire
     /// Counts the memory that the script uses now. False: the node has no room for it.
     private func counts() -> Bool {
         let used = unsafe script_bytes(script)
-        if used <= held.count {
+        if used == held.count { return true }
+        if used < held.count {
             held.shrink(by: held.count - used)
             return true
         }
@@ -63,6 +66,8 @@ import Wire
         case outOfRoom
     }
 
+    func beginSlice(ns: UInt64 = ScriptLimits.sliceNs) { sliceEndNs = Clock.monotonicNs() &+ ns }
+
     /// Runs the script from its beginning.
     func run(_ text: [UInt8]) -> Event {
         unsafe text.withUnsafeBytes { text in
@@ -73,7 +78,7 @@ import Wire
 
     /// Runs until the script needs the shard or ends, or until its time slice is over.
     func run() -> Event {
-        let state = unsafe script_run(script, Clock.monotonicNs() &+ ScriptLimits.sliceNs)
+        let state = unsafe script_run(script, sliceEndNs)
         guard counts() else { return .outOfRoom }
         switch UInt32(state) {
         case SCRIPT_CALLS.rawValue: return .calls
@@ -84,10 +89,12 @@ import Wire
 
     /// Passes the reply to the script's command, and resumes the script.
     func run(reply: [UInt8]) -> Event {
-        unsafe reply.withUnsafeBytes { reply in
-            unsafe script_reply(script, reply.baseAddress, reply.count)
-            return run()
-        }
+        unsafe reply.withUnsafeBytes { unsafe run(replyBytes: $0) }
+    }
+
+    func run(replyBytes reply: UnsafeRawBufferPointer) -> Event {
+        unsafe script_reply(script, reply.baseAddress, reply.count)
+        return run()
     }
 
     /// The command that the script waits for. Valid until the script resumes.
@@ -98,10 +105,13 @@ import Wire
     var version: UInt8 { unsafe UInt8(script_version(script)) }
 
     /// The reply for the client.
-    var reply: [UInt8] {
+    var reply: [UInt8] { unsafe Array(replyBytes) }
+
+    /// Valid until the next script begins.
+    var replyBytes: UnsafeRawBufferPointer {
         var count = 0
         let text = unsafe script_text(script, &count)
-        return unsafe Array(UnsafeRawBufferPointer(start: text, count: count))
+        return unsafe UnsafeRawBufferPointer(start: text, count: count)
     }
 
     // MARK: Texts

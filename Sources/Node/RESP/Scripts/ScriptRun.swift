@@ -3,7 +3,7 @@ import Machine
 import Synchronization
 import Wire
 
-/// A script that runs as a command of a transaction.
+/// A script that runs, directly or as a command of a transaction.
 @safe final class ScriptRun {
     let machine: ScriptMachine
     let text: ScriptText
@@ -15,6 +15,8 @@ import Wire
     /// The command that the script waits for, and whether it has been sent.
     var calls: CommandFacts? = nil
     var isSent = false
+    /// The event at which a direct run has stopped. The transaction handles it first.
+    var unhandled: ScriptMachine.Event? = nil
 
     private let state: UnsafeMutablePointer<NodeState>
     private let kills: Int
@@ -104,6 +106,9 @@ struct RunningFunction: Sendable {
 enum ScriptLimits {
     /// How long a script runs before its shard serves others.
     static let sliceNs: UInt64 = 250_000
+    /// How long a script may run without locks. It is longer than a slice, because the first script
+    /// that takes locks makes others take them, too.
+    static let directNs: UInt64 = 1_000_000
     /// After this time, a running script becomes visible to SCRIPT KILL.
     static let notedMs: UInt64 = 5
     /// Every script is stopped after this time.

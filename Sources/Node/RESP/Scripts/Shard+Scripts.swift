@@ -90,7 +90,7 @@ extension Shard {
         let forgotten = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
         if let (last, known) = unsafe resp.pointee.lastScript, known == forgotten {
             let bytes = command.namesScript ? last.name.digits : last.bytes
-            if word.count == bytes.count, unsafe bytes.elementsEqual(word) {
+            if unsafe bytes.withUnsafeBytes({ unsafe word.hasSameBytes(as: $0) }) {
                 return .success(last)
             }
         }
@@ -213,7 +213,9 @@ extension Shard {
         guard unsafe transaction.pointee.pending == 0 else { return false }
         let run: ScriptRun
         var event: ScriptMachine.Event
-        if let begun = unsafe transaction.pointee.script {
+        if let begun = unsafe transaction.pointee.script, let unhandled = begun.unhandled.take() {
+            (run, event) = (begun, unhandled)
+        } else if let begun = unsafe transaction.pointee.script {
             run = begun
             if let facts = run.calls, !run.isSent {
                 run.isSent = unsafe sendCommand(facts, of: run, transaction, number)
@@ -225,6 +227,7 @@ extension Shard {
             }
             run.calls = nil
             run.isSent = false
+            run.machine.beginSlice()
             event = reply.map { run.machine.run(reply: $0) } ?? run.machine.run()
         } else {
             guard let begun = unsafe beginScript(transaction, number, entry, words) else {
@@ -232,6 +235,7 @@ extension Shard {
             }
             run = begun
             unsafe transaction.pointee.script = run
+            run.machine.beginSlice()
             event = run.machine.run(run.text.bytes)
         }
         while true {
@@ -389,7 +393,7 @@ extension Shard {
             return .refused("Wrong number of args calling Redis command from script")
         }
         var flags = facts.flags
-        if words.count > 1, !CommandTable.row(facts.command).subcommands.isEmpty {
+        if !facts.hasOneKey, words.count > 1, !CommandTable.row(facts.command).subcommands.isEmpty {
             guard let row = unsafe subcommand(facts.command, words[1]) else {
                 return .refused("Unknown Redis command called from script")
             }

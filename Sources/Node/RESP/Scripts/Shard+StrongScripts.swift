@@ -29,6 +29,7 @@ extension Shard {
         }
         var keys: Set<[UInt8]> = []
         for place in entry.facts.keys(words) { keys.insert(unsafe Array(words[place])) }
+        run.machine.beginSlice()
         var event = run.machine.run(run.text.bytes)
         while steps < Self.strongStepsMax || event == .ended {
             steps += 1
@@ -41,8 +42,11 @@ extension Shard {
                         draftCall(
                             facts, of: run, on: keys, in: entry.context.table, &messages, &steps)
                     }
+                run.machine.beginSlice()
                 event = run.machine.run(reply: reply)
-            case .rests: event = run.machine.run()
+            case .rests:
+                run.machine.beginSlice()
+                event = run.machine.run()
             case .outOfRoom: return dropDraft(.outOfMemory)
             case .ended:
                 let resp = unsafe resp

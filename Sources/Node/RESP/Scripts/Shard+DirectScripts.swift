@@ -1,0 +1,166 @@
+import Journal
+import Keyspace
+import Machine
+import Wire
+
+/// Most scripts are short. If their keys are on the connection's shard, nothing can come between their
+/// commands, so they run like a local MULTI: without locks and messages. A script that needs more time
+/// or another shard takes its locks at that moment, and continues as a transaction.
+extension Shard {
+    /// Limited, because each key of a command is compared with each declared key.
+    private static var directWordsMax: Int { 64 }
+
+    /// False: nothing has happened, and the script needs a transaction from its start.
+    @inline(never)
+    mutating func runDirectly(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) -> Bool {
+        guard unsafe allowsDirectRun(session, words) else { return false }
+        var context = unsafe session.pointee.context
+        let shards = unsafe state.pointee.shardCount
+        let needsAll = !locksDeclaredKeys(facts, words, isAlone: true)
+        if needsAll ? shards > 1 : reach(of: facts, words, context) != .here { return false }
+        if hasLocks, needsAll || mustWait(facts, words, context) { return false }
+        let reservedBytes = TransactionEnd.bytes(others: shards - 1)
+        guard reserveLog(reservedBytes) else { return false }
+        context.transaction = nextTransaction()
+        let isAdmin = unsafe mayAdminister(session)
+        guard
+            case .success(let run) = beginScript(
+                facts.command, words, context, mayAdminister: isAdmin)
+        else {
+            releaseLogRoom(reservedBytes)
+            return false
+        }
+        store.logMark = LogMark(transaction: context.transaction)
+        let event = runLocalCommands(of: run, facts, words, needsAll: needsAll)
+        let resp = unsafe resp
+        unsafe resp.pointee.out.version = context.version
+        if event == .ended, unsafe run.machine.replyBytes.count <= ShardSettings.copiedBytesMax {
+            releaseLogRoom(reservedBytes)
+            endAtomicWrites()
+            // A write to a strong table counts only with the end record.
+            if store.commitPoint.waitsForDisk { syncBeforeRevealing() }
+            unsafe resp.pointee.out.add(run.machine.replyBytes)
+            unsafe resp.pointee.machines.give(run.machine)
+            serveWaiting()
+        } else {
+            run.unhandled = event
+            var queue = CommandQueue()
+            queue.append(facts, context, words)
+            let claim = needsAll ? KeyLocks.Claim(isAll: true) : claim(facts, words, context)
+            continueWithLocks(run, line, queue, claim, reservedBytes: reservedBytes)
+        }
+        watchShare(line)
+        return true
+    }
+
+    /// Whether a transaction could begin at any moment of the run, and nobody observes its commands.
+    private mutating func allowsDirectRun(
+        _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+    ) -> Bool {
+        guard words.count <= Self.directWordsMax, words.packedBytes <= Message.inlineBytesMax,
+            mail.pending.hasFreeForRequest, !store.commitPoint.waitsForDisk, !hasOverdueScript,
+            unsafe !resp.pointee.isBlockedBySnapshot
+        else { return false }
+        return unsafe session.pointee.tracking == nil
+            && !state.pointee.desk.care.contains(.monitors)
+    }
+
+    /// Runs a script until it ends, or until the first event that only a transaction can handle.
+    private mutating func runLocalCommands(
+        of run: ScriptRun, _ facts: CommandFacts, _ words: RESPWords, needsAll: Bool
+    ) -> ScriptMachine.Event {
+        let (machine, table) = (run.machine, run.context.table)
+        machine.beginSlice(ns: ScriptLimits.directNs)
+        var event = machine.run(run.text.bytes)
+        while event == .calls {
+            switch verdict(run) {
+            case .answer(let reply): event = machine.run(reply: reply)
+            case .command(let called):
+                let call = machine.words
+                guard isShortAndLocal(called, call, run.context) else { return event }
+                if !needsAll {
+                    let isDeclared = called.keys(call).allSatisfy { key in
+                        facts.keys(words).contains { unsafe words[$0].hasSameBytes(as: call[key]) }
+                    }
+                    guard isDeclared, run.context.table == table else { return event }
+                }
+                event = executeAndResume(run, called, call)
+            }
+        }
+        return event
+    }
+
+    private mutating func isShortAndLocal(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
+    ) -> Bool {
+        guard facts.hasKeys, !facts.flags.contains(.pubsub) else { return facts.command == .time }
+        if isInCluster, strongUse(facts, words, context) != .none { return false }
+        guard !isDivided(facts, words), reach(of: facts, words, context) == .here else {
+            return false
+        }
+        return !isLong(facts, words, context)
+    }
+
+    /// The script reads the command's reply where it was written, behind the replies to the client.
+    private mutating func executeAndResume(
+        _ run: ScriptRun, _ facts: CommandFacts, _ words: RESPWords
+    ) -> ScriptMachine.Event {
+        let resp = unsafe resp
+        var context = run.context
+        context.version = run.machine.version
+        if facts.flags.contains(.write) { run.noteWrite() }
+        let start = unsafe resp.pointee.out.count
+        defer { unsafe resp.pointee.out.rewind(to: start) }
+        unsafe resp.pointee.out.version = context.version
+        unsafe execute(facts, words, context, into: &resp.pointee.out)
+        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
+        let parts = unsafe Self.parts(resp.pointee.out, from: start)
+        if parts.isEmpty { return unsafe run.machine.run(replyBytes: reply) }
+        let whole = unsafe LongText(Array(reply), parts).flattened(
+            heldBy: HeldBytes(countedIn: state), isNeeded: facts.flags.contains(.write))
+        if whole == nil { callForRoom() }
+        return run.machine.run(reply: whole ?? RESPTransaction.outOfRoom)
+    }
+
+    /// Makes a transaction of a direct run. This must not fail, because the script may have written.
+    /// Its keys were free when it began, and no other request has run since.
+    private mutating func continueWithLocks(
+        _ run: ScriptRun, _ line: Line, _ queue: CommandQueue, _ claim: KeyLocks.Claim,
+        reservedBytes: Int
+    ) {
+        let resp = unsafe resp
+        let mark = store.logMark
+        store.logMark = LogMark()
+        noteUncommitted(mark)
+        if !claim.isEmpty { unsafe resp.pointee.locks.hold(claim, for: mark.transaction) }
+        flushReplies(line)
+        unsafe resp.pointee.revealedWrite = 0
+        if line.state == .open, !mail.pending.hasFree { close(line) }
+        var ticket = PendingReplies.noTicket
+        if line.state == .open {
+            ticket = awaitAnswer(line, [])
+            line.flags.insert(.servesManyKeys)
+        }
+        var transaction = RESPTransaction(
+            id: mark.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
+            heldReplies: unsafe HeldBytes(countedIn: state))
+        transaction.reservedBytes = reservedBytes
+        transaction.isMuted = unsafe resp.pointee.mutes
+        transaction.asker = run.context.asker
+        transaction.claims = claim.isEmpty ? [] : [(number, claim)]
+        transaction.claimed.command = .max
+        transaction.held = transaction.claims.count
+        transaction.heldSinceMs = turn.nowMs
+        transaction.script = run
+        transaction.hasBegunWriting = run.hasWritten
+        if mark.last > 0 { transaction.note(mark.last, of: number) }
+        if transaction.writes { unsafe resp.pointee.activeWriters += 1 }
+        let place = UnsafeMutablePointer<RESPTransaction>.allocate(capacity: 1)
+        unsafe place.initialize(to: transaction)
+        unsafe holdHome(for: place)
+        unsafe continueTransaction(place)
+    }
+}
