@@ -18,7 +18,8 @@ struct Session {
     private let watches: Bool
     private var link: Link?
     private var parser = RESPReplyParser()
-    private var database: Int
+    /// A number, or the name of a table.
+    private var database: String
     private(set) var isInTransaction = false
     /// nil: the session stays with its server.
     var topology: Topology?
@@ -33,13 +34,13 @@ struct Session {
         self.form = form
         self.isInteractive = isInteractive
         self.watches = watches
-        database = settings.database
+        database = "\(settings.database)"
     }
 
     var prompt: String {
         guard link != nil else { return "not connected> " }
         let host = settings.host.contains(":") ? "[\(settings.host)]" : settings.host
-        let number = database == 0 ? "" : "[\(database)]"
+        let number = database == "0" ? "" : "[\(database)]"
         return "\(host):\(settings.port)\(number)\(isInTransaction ? "(TX)" : "")> "
     }
 
@@ -107,7 +108,7 @@ struct Session {
         if settings.protocolVersion == 3, !isTaken(["HELLO", "3"]) {
             settings.protocolVersion = 2
         }
-        if database != 0, !isTaken(["SELECT", "\(database)"]) { database = 0 }
+        if database != "0", !isTaken(["SELECT", database]) { database = "0" }
         return link != nil
     }
 
@@ -366,7 +367,7 @@ struct Session {
         let text = words.map { String(decoding: $0, as: UTF8.self) }
         switch name {
         case "select":
-            if let number = text.dropFirst().first.flatMap(Int.init) { database = number }
+            if let selected = text.dropFirst().first { database = selected }
         case "multi": isInTransaction = true
         case "exec", "discard": isInTransaction = false
         case "hello":
@@ -378,7 +379,7 @@ struct Session {
             settings.password = text.last
             topology?.follow(host: settings.host, port: settings.port, login: login)
         case "reset":
-            database = 0
+            database = "0"
             isInTransaction = false
             settings.protocolVersion = 2
             settings.password = nil

@@ -313,7 +313,7 @@ def command(r):
                  r.choice([b"LEFT", b"right", b"x"]), r.choice([b"LEFT", b"RIGHT"])],
         lambda: [b"RPOPLPUSH", r.choice([b"list", b"l2", key()]), r.choice([b"list", b"l2"])],
         lambda: [b"PING"], lambda: [b"PING", value()], lambda: [b"PING", b"a", b"b"],
-        lambda: [b"ECHO", value()], lambda: [b"SELECT", r.choice([b"0", b"0", b"16", b"-1", b"x"])],
+        lambda: [b"ECHO", value()], lambda: [b"SELECT", r.choice([b"0", b"0", b"16", b"-1", b"1.5"])],
         lambda: [b"SCAN", b"x"], lambda: [b"SCAN", b"0", b"COUNT", r.choice([b"0", b"x", b"-1"])],
         lambda: [b"SCAN", b"0", b"BOGUS"], lambda: [b"RANDOMKEY"],
         lambda: [b"WAIT", b"0", r.choice([b"0", b"-1", b"x"])],

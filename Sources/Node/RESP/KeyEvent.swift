@@ -128,20 +128,20 @@ extension Shard {
     mutating func notify(
         _ event: KeyEvent, _ key: UnsafeRawBufferPointer, _ context: RESPContext
     ) {
-        unsafe notify(event, key, in: context.table, database: Int(context.database))
+        unsafe notify(event, key, in: context.table)
     }
 
     private mutating func notify(
-        _ event: KeyEvent, _ key: UnsafeRawBufferPointer, in table: TableNumber, database: Int
+        _ event: KeyEvent, _ key: UnsafeRawBufferPointer, in table: TableNumber
     ) {
         // A strong write is announced when it is merged.
         if isDrafting { return }
         let chosen = unsafe KeyEventClasses(
             rawValue: state.pointee.keyEvents.load(ordering: .relaxed))
         // Key names in a user's private space must not be revealed to others.
-        guard !chosen.isDisjoint(with: event.classes), store.tables[table].space == .shared else {
-            return
-        }
+        guard !chosen.isDisjoint(with: event.classes), let database = selector(of: table),
+            store.tables[table].space == .shared
+        else { return }
         let key = unsafe Array(key)
         let name = Array(event.rawValue.utf8)
         var context = RESPContext(table: table)
@@ -183,13 +183,7 @@ extension Shard {
             case .expired: lostFields ? .del : .expired
             case .evicted: .evicted
             }
-        guard first != nil || event != nil else { return }
-        for database in 0..<Int64(RESPDatabases.count)
-        where store.tables.number(ofDatabase: database) == change.table {
-            let key = unsafe change.record.key
-            if let first { unsafe notify(first, key, in: change.table, database: Int(database)) }
-            if let event { unsafe notify(event, key, in: change.table, database: Int(database)) }
-            return
-        }
+        if let first { unsafe notify(first, change.record.key, in: change.table) }
+        if let event { unsafe notify(event, change.record.key, in: change.table) }
     }
 }

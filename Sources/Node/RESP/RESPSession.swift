@@ -10,8 +10,6 @@ struct RESPContext: BitwiseCopyable {
     var asker = Asker.nobody
     /// The RESP version of the reply.
     var version: UInt8 = 2
-    /// The database: 0 is the table `default`, n the table `db<n>`.
-    var database: UInt8 = 0
     /// The transaction that the command belongs to, which has already locked the keys; 0: none.
     var transaction: UInt64 = 0
     /// The step that a coordinator asks of a participant. `whole` is the command itself.

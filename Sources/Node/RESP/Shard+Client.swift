@@ -121,7 +121,9 @@ extension Shard {
             flags += tracking.options.mode == .broadcast ? "tB" : "t"
         }
         text += " flags=\(flags.isEmpty ? "N" : flags)"
-        text += " db=\(unsafe session.pointee.context.database)"
+        // Client libraries read `db` as a number.
+        let selected = unsafe selector(of: session.pointee.context.table) ?? "0"
+        text += Int(selected) == nil ? " db=-1 table=\(selected)" : " db=\(selected)"
         text += " sub=\(unsafe session.pointee.channels.count)"
         text += " psub=\(unsafe session.pointee.patterns.count)"
         text += " ssub=\(unsafe session.pointee.shardedChannels.count) multi=\(queued)"

@@ -261,7 +261,6 @@ extension Shard {
                     return true
                 }
                 target.table = table
-                target.database = UInt8(number)
                 place += 1
             } else {
                 out.error(Self.syntaxError)
@@ -327,7 +326,6 @@ extension Shard {
         }
         var target = context
         target.table = table
-        target.database = UInt8(number)
         return target
     }
 
@@ -626,41 +624,4 @@ struct ScanCursor: Equatable {
     }
 
     var text: UInt64 { (place >> Self.placeShift) << Self.shardBits | UInt64(shard) }
-}
-
-/// The databases that SELECT can choose.
-enum RESPDatabases {
-    /// The default of Redis.
-    static let count = 16
-}
-
-extension Shard {
-    /// The table of a database, created if needed; nil: there is no such database. `beside` is a
-    /// table that the client uses now: a client that logged in with an API key stays in its own
-    /// space.
-    mutating func databaseTable(_ database: Int64, beside: TableNumber? = nil) -> TableNumber? {
-        guard database >= 0, database < Int64(RESPDatabases.count) else { return nil }
-        var name = Tables.databaseName(database)
-        let space = beside.map { store.tables[$0].space } ?? .shared
-        return name.withUTF8 { name in
-            let name = UnsafeRawBufferPointer(name)
-            guard space != .shared else { return unsafe table(name, adding: true) }
-            if let known = unsafe store.tables.number(of: name, in: space) { return known }
-            return unsafe store.registry.number(
-                of: name, in: space, adding: true, updating: &store.tables)
-        }
-    }
-}
-
-extension Tables {
-    static func databaseName(_ database: Int64) -> String {
-        database == 0 ? "default" : "db\(database)"
-    }
-
-    /// The table of a database, if it was ever used.
-    func number(ofDatabase database: Int64) -> TableNumber? {
-        guard database >= 0, database < Int64(RESPDatabases.count) else { return nil }
-        var name = Tables.databaseName(database)
-        return name.withUTF8 { unsafe number(of: UnsafeRawBufferPointer($0), in: .shared) }
-    }
 }

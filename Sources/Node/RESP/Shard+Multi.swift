@@ -260,11 +260,8 @@ extension Shard {
         for number in queue.entries.indices {
             queue.entries[number].context = context
             guard queue.entries[number].facts.command == .select else { continue }
-            let database = queue.withWords(number) { unsafe RESPNumber.integer($0[1]) }
-            if let database, let table = databaseTable(database, beside: context.table) {
-                context.table = table
-                context.database = UInt8(database)
-            }
+            let selected = queue.withWords(number) { unsafe selection($0[1], context) }
+            if case .table(let table) = selected { context.table = table }
         }
     }
 }

@@ -381,7 +381,7 @@ extension Shard {
         // RENAME and MOVE delete the source key.
         let isRename = facts.command != .copy
         var copying = CopyOptions(
-            replaces: facts.command == .rename, table: context.table, database: context.database)
+            replaces: facts.command == .rename, table: context.table)
         if isMove {
             var table: RESPContext?
             let refusal = written(context.version) { shard, out in
@@ -389,7 +389,6 @@ extension Shard {
             }
             guard let table else { return unsafe answered(transaction, number, refusal) }
             copying.table = table.table
-            copying.database = table.database
         } else if !isRename {
             switch copyOptions(words, context) {
             case .refused(let error): return unsafe answered(transaction, number, error)
@@ -423,7 +422,6 @@ extension Shard {
             var stepContext = context
             stepContext.step = .restore
             stepContext.table = copying.table
-            stepContext.database = copying.database
             unsafe sendPart(
                 transaction, 0, facts, stepContext,
                 [Array("copy".utf8), target, block, Array((copying.replaces ? "1" : "0").utf8)])
@@ -451,7 +449,6 @@ extension Shard {
     struct CopyOptions {
         var replaces: Bool
         var table: TableNumber
-        var database: UInt8
     }
 
     enum CopyAsked {
@@ -461,7 +458,7 @@ extension Shard {
 
     private mutating func copyOptions(_ words: RESPWords, _ context: RESPContext) -> CopyAsked {
         var options = CopyOptions(
-            replaces: false, table: context.table, database: context.database)
+            replaces: false, table: context.table)
         var place = 3
         while place < words.count {
             if unsafe words[place].isOption("replace") {
@@ -475,7 +472,6 @@ extension Shard {
                     return .refused(Array("-ERR DB index is out of range\r\n".utf8))
                 }
                 options.table = table
-                options.database = UInt8(number)
                 place += 1
             } else {
                 return .refused(Array("-ERR syntax error\r\n".utf8))

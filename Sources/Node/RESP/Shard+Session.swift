@@ -35,13 +35,12 @@ extension Shard {
         _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
-        guard let number = unsafe integer(words[1], into: &out) else { return }
-        guard let table = unsafe databaseTable(number, beside: session.pointee.context.table) else {
-            return out.error("ERR DB index is out of range")
+        switch unsafe selection(words[1], session.pointee.context) {
+        case .refused(let why): out.error(why)
+        case .table(let table):
+            unsafe session.pointee.context.table = table
+            out.ok()
         }
-        unsafe session.pointee.context.table = table
-        unsafe session.pointee.context.database = UInt8(number)
-        out.ok()
     }
 
     private mutating func reset(
@@ -61,7 +60,6 @@ extension Shard {
         unsafe session.pointee.context.version = 2
         unsafe session.pointee.context.asker =
             unsafe session.pointee.isTrusted ? .defaultUser : .nobody
-        unsafe session.pointee.context.database = 0
         if let table = databaseTable(0) { unsafe session.pointee.context.table = table }
         unsafe applyLogin(line, &session.pointee)
         out.version = 2
@@ -109,7 +107,6 @@ extension Shard {
         unsafe session.pointee.apiKey = principal.credential.low
         unsafe session.pointee.apiKeyEndsAtMs = credential(of: caller).endsAtMs
         unsafe session.pointee.context.table = table
-        unsafe session.pointee.context.database = 0
         unsafe applyLogin(line, &session.pointee)
         out.ok()
     }
@@ -199,7 +196,6 @@ extension Shard {
             let before = unsafe session.pointee.context.table
             if store.tables[before].space != .shared, let table = databaseTable(0) {
                 unsafe session.pointee.context.table = table
-                unsafe session.pointee.context.database = 0
             }
             // Local Redis clients keep access to records written without a user after they log in.
             // An account alone gives no right to those records.

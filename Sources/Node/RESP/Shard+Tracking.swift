@@ -75,10 +75,7 @@ extension Shard {
 
     @inline(never)
     mutating func invalidate(_ change: Change) {
-        let isDatabase = (0..<Int64(RESPDatabases.count)).contains {
-            store.tables.number(ofDatabase: $0) == change.table
-        }
-        guard isDatabase else { return }
+        guard mayBeCached(change.table) else { return }
         let resp = unsafe resp
         unsafe resp.pointee.invalidated.append(change, hash: trackedHash(change.record.key))
     }

@@ -433,11 +433,10 @@ extension Shard {
         }
         if facts.command == .select {
             // For the rest of the script only.
-            guard let number = unsafe RESPNumber.integer(words[1]),
-                let table = databaseTable(number, beside: run.context.table)
-            else { return .refused("DB index is out of range") }
-            run.context.table = table
-            run.context.database = UInt8(number)
+            switch unsafe selection(words[1], run.context) {
+            case .refused(let why): return .answer(Array("-\(why)\r\n".utf8))
+            case .table(let table): run.context.table = table
+            }
             return .answer(Array("+OK\r\n".utf8))
         }
         return .command(facts)

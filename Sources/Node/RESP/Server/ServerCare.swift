@@ -36,6 +36,8 @@ struct ServerCare: OptionSet {
     let busyMs = Atomic<Int>(5000)
     /// The connections that CLIENT TRACKING may redirect to, by id.
     let clients = Guarded([UInt64: ClientPlace]())
+    /// See `Shard.mayBeCached`.
+    let hasSelectedByName = Atomic<Bool>(false)
     let tunables = Guarded(Tunables())
     let slowLog = Guarded(SlowLog())
     let latencies = Guarded(Latencies())

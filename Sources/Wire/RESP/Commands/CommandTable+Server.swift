@@ -101,7 +101,7 @@ extension CommandTable {
             "Says who the client is."),
         CommandRow(
             .select, 2, [.loading, .stale, .fast], .none, .connection, "1.0.0", "index",
-            "Goes to another database: 0 is the table default, n the table db<n>."),
+            "Selects a table by name or by number: 0 is the table default, n the table db<n>."),
         CommandRow(
             .quit, -1, sessionFlags, .none, .connection, "1.0.0", "", "Ends the connection."),
         CommandRow(
