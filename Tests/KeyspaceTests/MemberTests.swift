@@ -97,12 +97,14 @@ struct MemberTests {
             let count = dice.roll((dice.roll(9) == 0) ? 60 : 4) + 1
             room.withUnsafeMutableBytes { room in
                 var edits = MemberEdits(in: room)
+                var isSame = kind == .sortedSet && shard.withMembers("k") { $0?.isPaged == true }
                 for _ in 0..<count {
                     let name = name(dice.roll(names), &dice, long: long)
                     if (dice.roll(5) == 0) == isGrowing {
                         // What is not there can be removed: it changes nothing.
                         name.withUnsafeBytes { edits.remove($0) }
                         model.members[name] = nil
+                        isSame = false
                         continue
                     }
                     var value: [UInt8] = []
@@ -122,9 +124,14 @@ struct MemberTests {
                         name.withUnsafeBytes { edits.put($0, score) }
                     default: name.withUnsafeBytes { edits.put($0) }
                     }
+                    if model.members[name]?.1 != score { isSame = false }
                     model.members[name] = (value, score)
                 }
                 let status = shard.edit("k", kind, edits.bytes)
+                if isSame {
+                    #expect(status == .found && shard.stamp(of: "k") == base)
+                    return
+                }
                 if model.members.isEmpty {
                     #expect(status == .deleted || status == .missing)
                 } else {
