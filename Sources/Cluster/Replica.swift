@@ -500,6 +500,8 @@ public struct Replica: Sendable {
                 // The gaps of a removed member will never be filled, and it may not have recovered
                 // these entries.
                 for entry in batch.entries where entry.stamp > horizon {
+                    // A splice below the claim has arrived whole or applied, or was lost in a crash.
+                    if entry.isSplice, entry.stamp <= member.cursor.claim { continue }
                     clock.restore(entry.stamp)
                     records.merge(entry)
                 }

@@ -58,6 +58,10 @@ private struct NoRecords: Records {
         _ = try EventualTrial.run(seed: 2_000_144_879)
     }
 
+    @Test func `a splice that a crash took does not return when its node is removed`() throws {
+        _ = try EventualTrial.run(seed: 3_100_024_033)
+    }
+
     @Test(arguments: [15_863, 26_109, 64_587] as [UInt64])
     func `a write that reached only a copy comes back to its node after a crash`(_ seed: UInt64)
         throws
