@@ -56,7 +56,7 @@ public struct Tables: ~Copyable {
     /// In a shard's copy: the last change that the copy has applied.
     public var changesSeen = 0
     /// The rules of tables that have none of their own.
-    public let inherited: TableRules
+    public var inherited: TableRules
     private var names: Names
     private var infos: UnsafeMutablePointer<TableInfo>
     private var capacity = 16

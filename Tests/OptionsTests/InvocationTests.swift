@@ -26,6 +26,14 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
 }
 
 @Suite("Command line") struct InvocationTests {
+    @Test func `--hf sets the time between heartbeats, which must be shorter than --ttl`() throws {
+        #expect(try configuration([]).memberHeartbeatMs == 300)
+        #expect(try configuration(["--hf", "1s"]).memberHeartbeatMs == 1000)
+        for wrong in [["--hf", "99ms"], ["--hf", "1001ms"], ["--hf", "1s", "--ttl", "1s"]] {
+            #expect(complaint(wrong)?.hasPrefix("needletail: --hf: ") == true)
+        }
+    }
+
     @Test func `an empty command line listens on loopback and leaves the machine's numbers open`()
         throws
     {

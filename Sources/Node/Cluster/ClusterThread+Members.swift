@@ -21,6 +21,11 @@ extension ClusterThread {
                 .answer(ticket: ticket, status: status, body: Array("{\"error\":\"\(why)\"}".utf8)),
                 to: shard)
         }
+        func reply(_ text: [UInt8], for purpose: String, _ nonce: [UInt8]) {
+            let sealed = keys.seal([Batch.format] + text, for: JoinMessages.purpose(purpose, nonce))
+            exchange.send(
+                .answer(ticket: ticket, status: 200, body: JoinMessages.body(sealed)), to: shard)
+        }
         guard let sealed = JoinMessages.sealed(in: body) else {
             return refuse(400, "The body looks like {\\\"sealed\\\":\\\"…\\\"}")
         }
@@ -29,18 +34,11 @@ extension ClusterThread {
             hellos.removeAll { nowMs - $0.sinceMs > Self.helloMs }
             if hellos.count >= Self.hellosMax { hellos.removeFirst() }
             hellos.append((nonce, nowMs))
-            let answer = keys.seal(
-                [Batch.format] + nonce,
-                for: JoinMessages.purpose("hello", Array(hello.dropFirst())))
-            return exchange.send(
-                .answer(ticket: ticket, status: 200, body: JoinMessages.body(answer)), to: shard)
+            return reply(nonce, for: "hello", Array(hello.dropFirst()))
         }
         if let nonce = keys.open(sealed, for: "engine health") {
-            let answer = keys.seal(
-                [Batch.format, watch.isHealthy && isConnected ? 1 : 0],
-                for: JoinMessages.purpose("health \(ledger.next.clusterID)", nonce))
-            return exchange.send(
-                .answer(ticket: ticket, status: 200, body: JoinMessages.body(answer)), to: shard)
+            let isHealthy = watch.isHealthy && isConnected
+            return reply([isHealthy ? 1 : 0], for: "health \(ledger.next.clusterID)", nonce)
         }
         guard let text = keys.open(sealed, for: "join request"),
             var request = JoinRequest(packed: text),

@@ -25,23 +25,6 @@ extension Shard {
         store.peers.exchange.send(.asked(call, body: body))
     }
 
-    /// A message on a channel goes to the other nodes, too. Its sender learns of this node's subscribers.
-    mutating func publishToNodes(
-        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer, isSharded: Bool
-    ) {
-        guard store.peers.isSharing else { return }
-        store.peers.exchange.send(
-            .published(
-                channel: unsafe Array(channel), message: unsafe Array(message), isSharded: isSharded
-            ))
-    }
-
-    mutating func publishEverywhere(_ one: DraftedMessage) {
-        store.peers.exchange.deliver(one.channel, one.text, isSharded: one.isSharded)
-        store.peers.exchange.send(
-            .published(channel: one.channel, message: one.text, isSharded: one.isSharded))
-    }
-
     /// All members; empty: the node is alone.
     var clusterNodes: [ClusterView.Node] {
         mutating get { store.peers.exchange.view.withLock { $0?.nodes ?? [] } }

@@ -43,10 +43,7 @@ extension Shard {
             return unsafe answered(transaction, number, joined(transaction, facts, context, words))
         case .keys, .dbsize, .flushdb, .flushall, .publish, .spublish, .pubsub, .debug:
             if step == 0 {
-                unsafe transaction.pointee.parts = unsafe (0..<state.pointee.shardCount).map {
-                    RESPTransaction.Part(shard: $0, words: Array(0..<words.count))
-                }
-                unsafe transaction.pointee.step = 1
+                unsafe addressEveryShard(transaction, words: Array(0..<words.count))
                 return unsafe sendSplit(transaction, facts, context, words)
             }
             return unsafe answered(transaction, number, joined(transaction, facts, context, words))
@@ -202,10 +199,7 @@ extension Shard {
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         if unsafe transaction.pointee.step == 0 {
-            unsafe transaction.pointee.parts = unsafe (0..<state.pointee.shardCount).map {
-                RESPTransaction.Part(shard: $0, words: Array(0..<words.count))
-            }
-            unsafe transaction.pointee.step = 1
+            unsafe addressEveryShard(transaction, words: Array(0..<words.count))
             return unsafe sendSplit(transaction, facts, context, words)
         }
         if let error = unsafe firstError(transaction) {
@@ -233,10 +227,7 @@ extension Shard {
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         if unsafe transaction.pointee.step == 0 {
-            unsafe transaction.pointee.parts = unsafe (0..<state.pointee.shardCount).map {
-                RESPTransaction.Part(shard: $0, words: [0])
-            }
-            unsafe transaction.pointee.step = 1
+            unsafe addressEveryShard(transaction, words: [0])
             var stepContext = context
             stepContext.step = .databases
             return unsafe sendSplit(transaction, facts, stepContext, words)
@@ -248,6 +239,16 @@ extension Shard {
             shard.info(words, DatabaseFigures.sum(texts), into: &out)
         }
         return unsafe answered(transaction, number, reply)
+    }
+
+    /// Gives every shard a part with the words at these places. Step 1 gets their replies.
+    private func addressEveryShard(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, words: [Int]
+    ) {
+        unsafe transaction.pointee.parts = unsafe (0..<state.pointee.shardCount).map {
+            RESPTransaction.Part(shard: $0, words: words)
+        }
+        unsafe transaction.pointee.step = 1
     }
 
     /// The reply that `write` writes, as bytes.
@@ -276,10 +277,7 @@ extension Shard {
         }
         guard let filter else { return unsafe answered(transaction, number, refusal) }
         if unsafe transaction.pointee.step == 0 {
-            unsafe transaction.pointee.parts = unsafe (0..<state.pointee.shardCount).map {
-                RESPTransaction.Part(shard: $0, words: [])
-            }
-            unsafe transaction.pointee.step = 1
+            unsafe addressEveryShard(transaction, words: [])
             var stepContext = context
             stepContext.step = .clients
             let asker = unsafe clientNumber(transaction)
@@ -325,10 +323,7 @@ extension Shard {
         let null = Array((context.version == 3 ? "_\r\n" : "$-1\r\n").utf8)
         switch unsafe transaction.pointee.step {
         case 0:
-            unsafe transaction.pointee.parts = unsafe (0..<state.pointee.shardCount).map {
-                RESPTransaction.Part(shard: $0, words: [])
-            }
-            unsafe transaction.pointee.step = 1
+            unsafe addressEveryShard(transaction, words: [])
             for part in unsafe transaction.pointee.parts.indices {
                 unsafe sendPart(transaction, part, sizes, context, [Array("dbsize".utf8)])
             }

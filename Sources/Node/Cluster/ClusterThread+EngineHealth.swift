@@ -77,11 +77,11 @@ extension ClusterThread {
         guard others.count >= 2, !isConnected || alive.count == others.count else { return }
         let members = others.map { origin in
             ledger.next.membership[origin].flatMap { Address($0.address) }.map {
-                Joining(member: $0, rules: [], keys: keys, directory: settings.directory, log: log)
+                MemberPort(member: $0, keys: keys)
             }
         }
-        let id = ledger.next.clusterID
-        survey.ask { members.allSatisfy { $0?.hasHealthyEngine(clusterID: id) == true } }
+        let purpose = "health \(ledger.next.clusterID)"
+        survey.ask { members.allSatisfy { $0?.ask("engine health", answeredFor: purpose) == [1] } }
     }
 
     /// No node is beside the leader of shared engines, so the oldest living member leads.

@@ -1,0 +1,103 @@
+import Cluster
+import Engine
+import Glibc
+import Machine
+import Options
+
+/// Sends sealed requests to a member's own port, which works without an engine. The calls block.
+struct MemberPort {
+    let member: Address
+    let keys: ClusterKeys
+
+    private static let answerBytesMax = 1 << 20
+
+    /// The member's answer, which it has sealed for `purpose` and for this call. nil: it gave none.
+    func ask(_ question: String, answeredFor purpose: String) -> [UInt8]? {
+        let nonce = Randomness.bytes(JoinMessages.nonceBytes)
+        guard
+            case .success(let reply, _) = post(JoinMessages.body(keys.seal(nonce, for: question))),
+            let sealed = JoinMessages.sealed(in: reply),
+            let answer = keys.open(sealed, for: JoinMessages.purpose(purpose, nonce)),
+            answer.first == Batch.format
+        else { return nil }
+        return Array(answer.dropFirst())
+    }
+
+    // MARK: HTTP
+
+    enum Posted {
+        case success(body: [UInt8], local: SocketAddress?)
+        case failed(JoinAnswer)
+
+        var failure: JoinAnswer {
+            if case .failed(let answer) = self { return answer }
+            return .wait("no answer")
+        }
+    }
+
+    func post(_ body: [UInt8]) -> Posted {
+        let address: SocketAddress
+        do throws(SystemError) {
+            address = try SocketAddress.resolve(host: member.host, port: member.port)
+        } catch {
+            return .failed(.wait("\(error)"))
+        }
+        let fd = address.connect(timeoutMs: 3000)
+        guard fd >= 0 else { return .failed(.wait("nobody answers at \(member)")) }
+        defer { close(fd) }
+        let local = SocketAddress.local(of: fd)
+        let head =
+            "POST /cluster/join HTTP/1.1\r\nHost: \(member)\r\nContent-Type: application/json\r\n"
+            + "Content-Length: \(body.count)\r\nConnection: close\r\n\r\n"
+        let request = Array(head.utf8) + body
+        var sent = 0
+        while sent < request.count {
+            let count = unsafe request[sent...].withUnsafeBytes {
+                unsafe send(fd, $0.baseAddress, $0.count, Int32(MSG_NOSIGNAL))
+            }
+            guard count > 0 else { return .failed(.wait("the connection broke")) }
+            sent += count
+        }
+        var reply: [UInt8] = []
+        var piece = [UInt8](repeating: 0, count: 16 * 1024)
+        while reply.count < Self.answerBytesMax {
+            let count = unsafe piece.withUnsafeMutableBytes {
+                unsafe recv(fd, $0.baseAddress, $0.count, 0)
+            }
+            guard count > 0 else { break }
+            reply += piece[..<count]
+        }
+        return read(reply, local)
+    }
+
+    private func read(_ reply: [UInt8], _ local: SocketAddress?) -> Posted {
+        let end = Array("\r\n\r\n".utf8)
+        guard reply.count > 12,
+            let place = reply.indices.dropLast(3).first(where: {
+                reply[$0] == 13 && reply[$0..<$0 + 4].elementsEqual(end)
+            })
+        else { return .failed(.wait("no answer from \(member)")) }
+        let status = String(decoding: reply[9..<12], as: UTF8.self)
+        let body = Array(reply[(place + 4)...])
+        if status == "200" { return .success(body: body, local: local) }
+        let text = String(decoding: body.prefix(300), as: UTF8.self)
+        return .failed(
+            status == "503" ? .wait("\(member) is not ready") : .refused("\(member) says \(text)"))
+    }
+}
+
+extension SocketAddress {
+    /// A connected socket whose calls take at most `timeoutMs`; -1: nobody answers.
+    fileprivate func connect(timeoutMs: Int) -> Int32 {
+        let fd = openStream()
+        guard fd >= 0 else { return -1 }
+        var time = timeval(tv_sec: timeoutMs / 1000, tv_usec: 0)
+        let size = socklen_t(MemoryLayout<timeval>.size)
+        unsafe setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &time, size)
+        time.tv_sec = 30
+        unsafe setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &time, size)
+        if connectStream(fd) { return fd }
+        close(fd)
+        return -1
+    }
+}

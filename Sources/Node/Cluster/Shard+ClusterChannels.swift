@@ -1,0 +1,20 @@
+/// Sends the messages of Redis channels to the other nodes.
+extension Shard {
+    /// A message on a channel goes to the other nodes, too. Its sender learns of this node's subscribers.
+    mutating func publishToNodes(
+        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer, isSharded: Bool
+    ) {
+        guard store.peers.isSharing else { return }
+        store.peers.exchange.send(
+            .published(
+                channel: unsafe Array(channel), message: unsafe Array(message), isSharded: isSharded
+            ))
+    }
+
+    /// Publishes the message of a strong script here and on the other nodes.
+    mutating func publishEverywhere(_ one: DraftedMessage) {
+        store.peers.exchange.deliver(one.channel, one.text, isSharded: one.isSharded)
+        store.peers.exchange.send(
+            .published(channel: one.channel, message: one.text, isSharded: one.isSharded))
+    }
+}
