@@ -106,6 +106,9 @@ public struct Configuration: Sendable {
     public var ioMask: [IOFeatureName] = []
     public var testRoutes = false
 
+    /// For each option that was given, the name of its flag or environment variable.
+    var sources: [String: String] = [:]
+
     /// Under this a shard's own tables would leave hardly any room for records.
     public static let memoryBytesOfShardMin = 4 << 20
 

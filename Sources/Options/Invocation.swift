@@ -79,6 +79,7 @@ public enum Invocation: Sendable {
             let remedy = option.way == .environment ? "unset it" : "leave it out"
             throw OptionsError("\(source): not carried out by this version; \(remedy)")
         }
+        configuration.sources[option.name] = source
         guard !option.meaning.read(value, &configuration) else { return }
         let remedy =
             switch option.default {

@@ -26,6 +26,30 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
 }
 
 @Suite("Command line") struct InvocationTests {
+    @Test func `a node takes over all options of its cluster`() throws {
+        let rules = [
+            "--consistency strong", "--table-read owner", "--table-write admin", "--signup open",
+            "--scripts everyone", "--token-keys https://example.com/keys", "--token-issuer a b",
+            "--token-audience c",
+        ]
+        var node = try configuration(["--signup", "open"])
+        #expect(node.takeOver(["--signup closed"] + rules) == nil)
+        #expect(node.sharedRules == rules)
+    }
+
+    @Test(arguments: [
+        (["--table-read", "public"], "--table-read owner", "leave out --table-read"),
+        (["--token-keys", "keys.pem"], "no --token-keys", "leave out --token-keys"),
+        (["--eviction", "lru"], "--consistency strong", "--eviction"),
+        ([], "--table-read friends", "does not know"),
+    ])
+    func `a conflict with the cluster names the option`(
+        _ flags: [String], _ rule: String, _ words: String
+    ) throws {
+        var node = try configuration(flags)
+        #expect(node.takeOver([rule])?.contains(words) == true)
+    }
+
     @Test func `--hf sets the time between heartbeats, which must be shorter than --ttl`() throws {
         #expect(try configuration([]).memberHeartbeatMs == 300)
         #expect(try configuration(["--hf", "1s"]).memberHeartbeatMs == 1000)

@@ -575,6 +575,9 @@ import Wire
             let reply = words[1] == "FORGET" ? "Unknown node" : "A node joins a cluster when"
             #expect(try redis.ask(words).hasPrefix("-ERR \(reply)"), "\(words)")
         }
+        let advice = try redis.ask("REPLICAOF", "::1", "7000")
+        #expect(advice.hasSuffix("needletail 127.0.0.1:0 [::1]:7000 --dir EMPTY_DIRECTORY"))
+        #expect(try redis.ask("REPLICAOF", "a\r\n+b", "1").hasSuffix("LISTEN MEMBER"))
         #expect(try redis.ask("REPLICAOF", "NO", "ONE") == "OK")
         #expect(try redis.ask("ROLE").hasPrefix("[master "))
     }

@@ -6,11 +6,13 @@ import signal
 import subprocess
 import tempfile
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from itertools import islice
 
 from cluster_nodes import ADMIN, PATIENCE_S, Member, Redis, eventually, free_port, together
-from cluster_promises import BRIEF, LONG, log_in, same, settle
+from cluster_promises import BRIEF, LONG, log_in, refused, same, settle
 from cluster_strong import EVENTUAL, Strong, await_majority, make_strong, open_socket
+from durable_node import Connection, request
 
 
 @contextmanager
@@ -84,6 +86,76 @@ def nodes_share_an_engine_and_make_all_tables_strong(nodes, spare):
             lambda: open_socket(one, admin)(op="keys", table="none")["status"]]), [503] * 5)
         one.expect(404, "GET", "/none/keys", headers=EVENTUAL)
         one.expect(201, "PUT", "/loose/key/k", {"value": 1}, admin)
+
+
+def option(node, name):
+    return node.redis("CONFIG", "GET", name)[1]
+
+
+@BRIEF.append
+def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spare):
+    binary, _, program = spare.command[:3]
+    with members(2, [binary, "--ttl", "10s"]) as (one, two), shared_engine(program, "16MB") as engine:
+        one.environment = two.environment = {"NEEDLETAIL_ENGINE": engine, "NEEDLETAIL_SIGNUP": ""}
+        keys = one.directory + ".pem"
+        subprocess.run(f"openssl genpkey -algorithm ed25519 | openssl pkey -pubout -out {keys}", shell=True, check=True)
+        one.start(None, "--table-write", "admin", "--token-keys", keys, "--token-issuer", "us").wait_ready()
+        same(one.redis("CONFIG", "SET", "signup", "open"), "OK")
+        ann, admin = log_in(one, "ann"), log_in(one, "admin", ADMIN)
+        one.expect(201, "PUT", "/old/key/k", {"value": 1}, admin)
+        one.expect(200, "PUT", "/own", {"read": "public"}, admin)
+        does_not_start(two.start(one, "--signup", "closed"), "--signup open: leave out --signup")
+        os.rename(keys, keys + ".away")
+        does_not_start(two.start(one), "cannot read")
+        os.rename(keys + ".away", keys)
+        same(len(one.ask("GET", "/membership").json), 1)
+        two.start(one).wait_ready()
+        settle([one, two])
+        log_in(two, "bob")
+        two.expect(403, "PUT", "/old/key/ann", {"value": 1}, ann)
+        same("token keys" in two.log(), True)
+        same(refused(two, "REPLICAOF", "NO", "ONE").endswith("CLUSTER FORGET node2"), True)
+
+        with closing(Connection(one, PATIENCE_S)) as stream:
+            stream.send(request("GET", "/old/subscribe/k"))
+            head = stream.head()
+            for change in ["table-read authenticated", "signup closed", "scripts everyone"]:
+                same(two.redis("CONFIG", "SET", *change.split()), "OK")
+            # The anonymous stream ends.
+            same(list(islice(stream.lines(head), 20, 21)), [])
+        for change, why in [("consistency strong", "PUT /TABLE"), ("token-issuer them", "at its start"),
+                            ("signup maybe", "open, closed"), ("signup open scripts admin", "of its own")]:
+            same(why in refused(one, "CONFIG", "SET", *change.split()), True)
+
+        def check(node):
+            node.expect(401, "GET", "/old/key/k")
+            node.expect(404, "GET", "/own/key/k")
+            node.expect(401, "POST", "/auth/eve", {"secret": "a secret"})
+            node.expect(403, "PUT", "/new/key/k", {"value": 1}, ann)
+            same(option(node, "token-issuer"), "us")
+            with closing(Redis(node)) as redis:
+                same(redis.pipeline(("AUTH", "ann", "a secret"), ("EVAL", "return 1", 0)), ["OK", 1])
+        together(check, [one, two])
+        one.drain()
+        does_not_start(one.start(None, "--table-read", "public"), "leave out --table-read")
+        does_not_start(one.start(None, "--token-keys", keys, "--token-issuer", "them"), "leave out --token-issuer")
+        two.kill()
+        together(Member.wait_ready, [one.start(None, "--table-read", "authenticated"), two.start()])
+        together(check, [one, two])
+
+
+@LONG.append
+def config_set_needs_a_majority_and_reaches_a_node_that_was_away(nodes, spare):
+    rules = dict(zip(nodes, ["admin", "granted", "authenticated"]))
+    together(lambda node: node.redis("CONFIG", "SET", "table-write", rules[node]), nodes * 3)
+    same(len({option(node, "table-write") for node in nodes}), 1)
+    nodes[2].kill()
+    same(nodes[0].redis("CONFIG", "SET", "table-write", "owner"), "OK")
+    nodes[1].kill()
+    same(refused(nodes[0], "CONFIG", "SET", "table-write", "admin").split()[0], "CLUSTERDOWN")
+    together(Member.wait_ready, [node.start() for node in nodes[1:]])
+    settle(nodes)
+    same({option(node, "table-write") for node in nodes}, {"owner"})
 
 
 @BRIEF.append

@@ -117,10 +117,14 @@ extension Shard {
         }
     }
 
+    private var signup: Signup {
+        unsafe state.pointee.options.signup(isLocalMode: settings.isLocalMode)
+    }
+
     /// Whether a request may create an account. With `--signup open` anybody may. Otherwise only
     /// the admin may, and in local mode the OS user who runs the node.
     mutating func maySignUp(_ line: Line, _ request: borrowing Request) -> Bool {
-        switch settings.signup {
+        switch signup {
         case .open: return true
         case .local where isLocal(line, request): return true
         case .local, .closed: break
@@ -354,7 +358,7 @@ extension Shard {
     mutating func deliver(_ answer: LoginAnswer, to asker: LoginAsker) {
         figures.tally.count(answer)
         let reply = LoginReply(
-            answer, signup: settings.signup, isDatabaseAway: accounts.database?.isAway == true)
+            answer, signup: signup, isDatabaseAway: accounts.database?.isAway == true)
         if isInCluster { return sendShared(reply, for: answer, to: asker) }
         sendAnswer(reply.status, reply.extras, reply.body, to: asker.shard, ticket: asker.ticket)
     }

@@ -46,6 +46,15 @@ final class TokenKeys: Sendable {
         return made
     }
 
+    static func whyUnreadable(_ source: String) -> String? {
+        do throws(Unreadable) {
+            _ = try read(source)
+            return nil
+        } catch {
+            return error.reason
+        }
+    }
+
     private init(
         _ source: String, _ keys: PublicKeys, _ waker: Waker, _ worker: WorkerPool, _ log: Log,
         _ ends: LoginEnds

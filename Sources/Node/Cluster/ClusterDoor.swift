@@ -12,7 +12,10 @@ struct ClusterDoor {
     /// The time limit for sending the last changes and stopping the engine.
     static let stopMs: UInt64 = 7000
 
-    private let configuration: Configuration
+    /// After `enter`, it has the cluster's value for each option that cannot change.
+    private(set) var configuration: Configuration
+    /// The rules in the cluster's file. Records override some, so those are compared after loading.
+    private(set) var savedRules: [String] = []
     private let nodeID: String
     private let bound: SocketAddress
     private let directory: String
@@ -41,6 +44,16 @@ struct ClusterDoor {
     /// Returns the node's cluster. A node without one first joins the configured cluster, if any.
     mutating func enter() throws(SystemError) -> ClusterFile? {
         let known = try ClusterFile.read(directory)
+        let cluster = try enter(known)
+        savedRules = (cluster ?? known)?.rules ?? []
+        let fixed = SharedOption.allCases.filter { !$0.canChange }
+        if let conflict = configuration.takeOver(savedRules, of: fixed) {
+            throw SystemError("open \(directory)", EINVAL, hint: conflict)
+        }
+        return cluster
+    }
+
+    private mutating func enter(_ known: ClusterFile?) throws(SystemError) -> ClusterFile? {
         guard let secret = configuration.clusterSecret else {
             if let known, known.membership.members.count > 1 {
                 throw SystemError(
@@ -57,10 +70,8 @@ struct ClusterDoor {
                 throw SystemError(
                     "JWT_SECRET", EINVAL, hint: "the cluster has another one: leave it out here")
             }
-            if let (rule, _) = zip(known.rules, lastingRules).first(where: { $0 != $1 }) {
-                throw SystemError(
-                    "open \(directory)", EINVAL,
-                    hint: "the cluster runs with \(rule): start this node likewise")
+            if let conflict = engineConflict(known.rules) {
+                throw SystemError("open \(directory)", EINVAL, hint: conflict)
             }
             return known
         }
@@ -81,7 +92,7 @@ struct ClusterDoor {
         let keys = ClusterKeys(secret: secret.exposed)
         self.keys = keys
         let joining = Joining(
-            member: member, rules: rules, keys: keys, directory: directory, log: log)
+            member: member, objection: objection, keys: keys, directory: directory, log: log)
         let name = Randomness.identifier().text
         return try joining.join { local in
             let host = advertisedHost(local)
@@ -92,7 +103,10 @@ struct ClusterDoor {
     }
 
     /// Starts the cluster's thread, or lets the first node that joins start it.
-    func open(_ exchange: ClusterExchange, _ cluster: ClusterFile?, signingKey: [UInt8]) {
+    func open(
+        _ exchange: ClusterExchange, _ cluster: ClusterFile?, _ options: LiveOptions,
+        signingKey: [UInt8]
+    ) {
         guard let secret = configuration.clusterSecret else { return }
         let me = cluster.flatMap { $0.membership[$0.origin] }
         let host = advertisedHost(nil)
@@ -101,7 +115,8 @@ struct ClusterDoor {
             address: me?.address ?? address(host),
             engineListen: Self.text(Self.host(of: bound), enginePort),
             engineAddress: me?.engineAddress ?? Self.text(host, enginePort),
-            engine: engine, signingKey: signingKey, rules: rules,
+            engine: engine, signingKey: signingKey,
+            rules: { [engineRule] in [engineRule] + options.current.sharedRules },
             silenceMaxMs: Int64(configuration.silenceMaxMs),
             heartbeatMs: Int64(configuration.memberHeartbeatMs))
         exchange.allow { [log, keys] in
@@ -111,26 +126,30 @@ struct ClusterDoor {
         if cluster != nil { _ = exchange.start() }
     }
 
-    /// The options that cannot change while a cluster exists.
-    private var lastingRules: [String] {
-        let engines =
-            if case .shared = engine { "--engine nats://…" } else { "an engine beside each node" }
-        return ["--consistency \(configuration.consistency.rawValue)", engines]
+    // MARK: Rules
+
+    private static let engineRules = ["--engine nats://…", "an engine beside each node"]
+
+    private var engineRule: String {
+        if case .shared = engine { Self.engineRules[0] } else { Self.engineRules[1] }
     }
 
-    /// The lasting options, then those of access control. A member with weaker ones would let clients
-    /// bypass them.
-    private var rules: [String] {
-        let options: [(name: String, value: String?)] = [
-            ("table-read", configuration.tableRead.rawValue),
-            ("table-write", configuration.tableWrite.rawValue),
-            ("signup", configuration.signup?.rawValue),
-            ("scripts", configuration.scripts.rawValue),
-            ("token-issuer", configuration.tokenIssuer),
-            ("token-audience", configuration.tokenAudience),
-        ]
-        return lastingRules
-            + options.map { name, value in value.map { "--\(name) \($0)" } ?? "no --\(name)" }
+    private func engineConflict(_ rules: [String]) -> String? {
+        rules.first { Self.engineRules.contains($0) && $0 != engineRule }.map {
+            "the cluster runs with \($0): start this node likewise"
+        }
+    }
+
+    /// Why this node could not run with a cluster's rules. It finds that out before it joins, because
+    /// a member that never starts counts against the majority.
+    private func objection(to rules: [String]) -> String? {
+        var taken = configuration
+        if let conflict = engineConflict(rules) ?? taken.takeOver(rules) { return conflict }
+        guard let source = taken.tokenKeys, let reason = TokenKeys.whyUnreadable(source) else {
+            return nil
+        }
+        return
+            "the cluster runs with --token-keys \(source), which this node cannot read: \(reason)"
     }
 
     // MARK: Addresses

@@ -40,6 +40,9 @@ extension ClusterThread {
             let isHealthy = watch.isHealthy && isConnected
             return reply([isHealthy ? 1 : 0], for: "health \(ledger.next.clusterID)", nonce)
         }
+        if let nonce = keys.open(sealed, for: "rules") {
+            return reply(JoinMessages.packed(rules: settings.rules()), for: "rules", nonce)
+        }
         guard let text = keys.open(sealed, for: "join request"),
             var request = JoinRequest(packed: text),
             let place = hellos.firstIndex(where: { $0.nonce == request.nonce })
@@ -55,9 +58,9 @@ extension ClusterThread {
                 .refused(
                     "the clocks of the two machines differ by \(drift / 1000) s: set them right"))
         }
-        if let rule = settings.rules.first(where: { !request.rules.contains($0) }) {
+        if let rule = settings.rules().first(where: { !request.rules.contains($0) }) {
             return answer(
-                request, .refused("the cluster runs with \(rule): start this node likewise"))
+                request, .wait("the cluster now runs with \(rule)"))
         }
         join(request)
     }
@@ -102,7 +105,7 @@ extension ClusterThread {
         var file = ClusterFile()
         file.clusterID = Randomness.identifier().text
         file.signingKey = settings.signingKey
-        file.rules = settings.rules
+        file.rules = settings.rules()
         let me = file.membership.add(
             Membership.Member(
                 origin: 0, nodeID: settings.nodeID, address: settings.address,

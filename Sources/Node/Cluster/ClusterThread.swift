@@ -16,8 +16,8 @@ struct ClusterSettings: Sendable {
     var engineAddress: String
     var engine: EngineSource
     var signingKey: [UInt8]
-    /// The options that a joining node must have, too.
-    var rules: [String]
+    /// The options that a joining node takes over.
+    var rules: @Sendable () -> [String]
     /// A member that is silent for this long is considered dead.
     var silenceMaxMs: Int64 = 1500
     var heartbeatMs: Int64

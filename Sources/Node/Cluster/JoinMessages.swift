@@ -1,7 +1,8 @@
 import Cluster
 import Engine
 
-/// The handshake of a join: two requests to a member's own port, with sealed bodies.
+/// The handshake of a join: three requests to a member's own port, with sealed bodies. They are the
+/// hello, the question for the cluster's rules, and the request to join.
 ///
 /// Each side sends a nonce to which the peer's next message is bound, which prevents replay.
 /// Reading or creating a message requires the same CLUSTER_SECRET.
@@ -15,6 +16,19 @@ enum JoinMessages {
     }
 
     static func purpose(_ name: String, _ nonce: [UInt8]) -> String { "join \(name) \(hex(nonce))" }
+
+    static func packed(rules: [String]) -> [UInt8] {
+        var packer = Packer()
+        packer.put(UInt32(rules.count))
+        for rule in rules { packer.put(rule) }
+        return packer.bytes
+    }
+
+    static func rules(in bytes: [UInt8]) -> [String]? {
+        var from = Unpacker(bytes)
+        let rules = (0..<from.takeCount(bytesMin: 4)).map { _ in from.takeText() }
+        return from.isWhole ? rules : nil
+    }
 
     // MARK: Bodies
 

@@ -7,7 +7,8 @@ import Options
 /// The joining node's side of the handshake, which runs before the node serves clients.
 struct Joining {
     let member: Address
-    let rules: [String]
+    /// Why this node cannot run with the cluster's rules; nil if it can.
+    let objection: ([String]) -> String?
     let keys: ClusterKeys
     let directory: String
     let log: Log
@@ -26,8 +27,7 @@ struct Joining {
         while Clock.monotonicMs() < endMs {
             let reason: String
             switch ask(describe) {
-            case .joined(var file):
-                file.rules = rules
+            case .joined(let file):
                 try file.write(directory)
                 return file
             case .refused(let text): throw SystemError("join \(member)", EACCES, hint: text)
@@ -48,6 +48,10 @@ struct Joining {
         guard let sealed = JoinMessages.sealed(in: reply),
             let theirs = keys.open(sealed, for: JoinMessages.purpose("hello", nonce))
         else { return .refused("CLUSTER_SECRET is another one there") }
+        guard let rules = port.ask("rules", answeredFor: "rules").flatMap(JoinMessages.rules) else {
+            return .wait("\(member) does not name its options: is it of an earlier version?")
+        }
+        if let why = objection(rules) { return .refused(why) }
         let answered = Array(theirs.dropFirst())
         let request = JoinRequest(
             describe(local), rules: rules, nonce: answered, nowMs: Int64(Clock.wallMs()))
@@ -57,6 +61,8 @@ struct Joining {
             let text = keys.open(sealed, for: JoinMessages.purpose("answer", answered)),
             let answer = JoinAnswer(packed: text)
         else { return .refused("the member speaks another version: update one of the two") }
-        return answer
+        guard case .joined(var file) = answer else { return answer }
+        file.rules = rules
+        return .joined(file)
     }
 }

@@ -3,6 +3,7 @@ import Identity
 import Journal
 import Keyspace
 import Machine
+import Options
 import Synchronization
 import Wire
 
@@ -240,11 +241,13 @@ extension Shard {
             guard let texts = try? unsafe RDBPayload.readLibraries(record.value) else { return }
             unsafe FunctionLibraries.adopt(texts, state, log)
         case ReservedTable.settings:
+            if let (option, value) = unsafe SharedOption.stored(record.key, record.value) {
+                return enforce(option, value, at: record.stamp)
+            }
             guard case .settings(let settings) = unsafe TableSettingsBody.parse(record.value),
                 let table = unsafe self.table(.shared, record.key)
             else { return }
-            let inherited = store.registry.inherited
-            store.registry.change(table) { settings.apply(to: &$0, inherited: inherited) }
+            store.registry.change(table, settings)
             unsafe state.pointee.wakeAll()
         default: break
         }

@@ -87,6 +87,7 @@ struct Loading {
         var excess = 0
         var keyEvents: KeyEventClasses? = nil
         var libraries: [[UInt8]] = []
+        var rules: [String] = []
         for number in unsafe loaders.indices {
             let loader = unsafe loaders[number]
             unsafe loader.pointee.keyspace.restore(stamp)
@@ -95,6 +96,7 @@ struct Loading {
             unsafe excess += loader.pointee.keyspace.excessBytes
             keyEvents = unsafe loader.pointee.keyEvents ?? keyEvents
             unsafe libraries += loader.pointee.libraries
+            unsafe rules += loader.pointee.rules
         }
         if excess > 0, keyspace.eviction == .none {
             log.warn(
@@ -128,7 +130,7 @@ struct Loading {
         return unsafe Loaded(
             shards: loaded, manifest: manifest, epoch: epoch, logBytes: UInt64(logBytes),
             snapshotBytes: UInt64(recovery.snapshot?.bytes ?? 0), keyEvents: keyEvents,
-            libraries: libraries)
+            libraries: libraries, rules: rules)
     }
 
     /// What the node starts from.
@@ -143,6 +145,8 @@ struct Loading {
         let keyEvents: KeyEventClasses?
         /// The texts of the libraries of functions.
         let libraries: [[UInt8]]
+        /// The shared options that CONFIG SET has changed.
+        let rules: [String]
     }
 
     /// Reads everything and changes no file: a torn end is skipped, but not cut.
@@ -311,6 +315,7 @@ struct Loading {
     /// Tables that an earlier run cleared. Some of their records may not be deleted yet.
     private(set) var clearings: [ClearedMark] = []
     private(set) var keyEvents: KeyEventClasses?
+    private(set) var rules: [String] = []
     private(set) var libraries: [[UInt8]] = []
     private(set) var failure: LoadFailure?
     private var hasEvicted = false
@@ -467,12 +472,14 @@ struct Loading {
                     String(decoding: value.dropFirst().dropLast(), as: UTF8.self))
                 return
             }
+            if let (option, value) = unsafe SharedOption.stored(key, value) {
+                return loader.rules.append(option.rule(value))
+            }
             guard case .settings(let settings) = unsafe TableSettingsBody.parse(value),
                 let table = unsafe loader.registry.number(
                     of: key, in: .shared, adding: true, updating: &loader.tables)
             else { return }
-            let inherited = loader.registry.inherited
-            loader.registry.change(table) { settings.apply(to: &$0, inherited: inherited) }
+            loader.registry.change(table, settings)
         }
     }
 

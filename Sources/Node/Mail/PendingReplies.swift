@@ -56,6 +56,8 @@ import Machine
     case usage
     /// A table's settings, which take effect once they are stored.
     case settings(TableNumber, TableSettingsBody.Settings)
+    /// The same for an option that CONFIG SET changes.
+    case option(OptionChange)
 }
 
 /// The slots of one shard, in a slab with a bound. When none is free, a connection's next request

@@ -478,6 +478,8 @@ extension Shard {
                 accountStored(account, status)
             case .settings(let table, let change) where status == .created:
                 settingsStored(head.ticket, table, change)
+            case .option(let change):
+                optionStored(head.ticket, change, at: status == .created ? tag?.1 : nil)
             case .keyChange(let change): unsafe keyChanged(head.ticket, change, status)
             case .usage:
                 mail.pending.give(place)

@@ -166,7 +166,9 @@ extension Shard {
             unsafe state.pointee.out.error(refusal)
             return false
         }
-        if flags.contains(.scripting), settings.everybodyRunsScripts { return true }
+        if flags.contains(.scripting), unsafe self.state.pointee.options.everybodyRunsScripts {
+            return true
+        }
         guard flags.contains(.adminOnly), unsafe !mayAdminister(session) else { return true }
         unsafe state.pointee.out.error(
             flags.contains(.scripting) ? Self.scriptsNeedAdmin : Self.adminNeeded)
@@ -322,6 +324,8 @@ extension Shard {
             let startNs = isMeasured(facts) ? Clock.monotonicNs() : 0
             unsafe sessionCommand(line, session, facts, words)
             if startNs != 0 { noteDuration(facts, words, since: startNs) }
+        case .config where unsafe !session.pointee.isSubscribed && optionChange(words) != nil:
+            return changeOption(line, facts, words)
         case .function where changesLibraries(words):
             // The connection's next command may call a function, so it has to wait for this one.
             return unsafe coordinate(line, session, facts, words)

@@ -11,6 +11,11 @@ extension Shard {
         let facts = unsafe state.pointee.facts
         let dump = store.durability.dumpPath.split(separator: "/").last.map(String.init) ?? ""
         let tuned = unsafe state.pointee.desk.tunables.withLock { $0.shown }
+        let options = unsafe state.pointee.options.current
+        // Every user may send CONFIG GET, and the URL of the keys may contain a secret.
+        let shared: [(String, String)] = SharedOption.allCases.filter { $0 != .tokenKeys }.map {
+            ($0.rawValue, options[$0] ?? "")
+        }
         return [
             ("port", "\(facts.address.split(separator: ":").last ?? "0")"),
             ("databases", "\(RESPDatabases.count)"), ("maxclients", "\(settings.connectionsMax)"),
@@ -24,7 +29,7 @@ extension Shard {
             ("replicaof", ""), ("slaveof", ""), ("requirepass", ""), ("daemonize", "no"),
             ("cluster-enabled", "no"),
             ("maxmemory-policy", settings.evicts ? "allkeys-lru" : "noeviction"),
-        ] + tuned
+        ] + tuned + shared
     }
 
     /// The limit that `CONFIG SET maxmemory` has set, or else the node's own.
@@ -87,6 +92,12 @@ extension Shard {
                 case .failure(let refusal): return refuse(name, refusal.text, into: &out)
                 }
                 continue
+            }
+            if let option = SharedOption(rawValue: name) {
+                let value = unsafe String(decoding: words[place + 1], as: UTF8.self)
+                let options = unsafe state.pointee.options.current
+                if value == options[option] ?? "" { continue }
+                return refuse(name, whyUnchanged(option, value), into: &out)
             }
             if name == "maxmemory" {
                 let text = unsafe String(decoding: words[place + 1], as: UTF8.self)

@@ -1,6 +1,7 @@
 import Glibc
 import Keyspace
 import Machine
+import Options
 import Wire
 
 /// Commands about the server: its state, its configuration, its cluster.
@@ -34,10 +35,7 @@ extension Shard {
             // replicas.
             out.integer(0)
         case .bgsave, .lastsave, .bgrewriteaof: saveCommand(facts, words, into: &out)
-        case .replicaof, .slaveof:
-            // `REPLICAOF NO ONE`: a single node replicates nobody, so there is nothing to do.
-            if unsafe words[1].isOption("no"), unsafe words[2].isOption("one") { return out.ok() }
-            out.error(Self.joinsAtStart)
+        case .replicaof, .slaveof: replicaOf(words, into: &out)
         default: invariant(false, "not a command about the server")
         }
     }
@@ -46,6 +44,33 @@ extension Shard {
 
     private static var joinsAtStart: StaticString {
         "ERR A node joins a cluster when it starts: needletail LISTEN MEMBER"
+    }
+
+    /// A running node neither joins nor leaves a cluster, so the error gives the command that does.
+    private mutating func replicaOf(_ words: RESPWords, into out: inout RESPWriter) {
+        let facts = unsafe state.pointee.facts
+        let advice: String
+        if unsafe words[1].isOption("no"), unsafe words[2].isOption("one") {
+            guard clusterNodes.count > 1 else { return out.ok() }
+            advice =
+                "A running node cannot leave its cluster. Stop it, and send to another member: "
+                + "CLUSTER FORGET \(facts.nodeID)"
+        } else {
+            let host = unsafe String(decoding: words[1], as: UTF8.self)
+            guard let port = unsafe UInt16(String(decoding: words[2], as: UTF8.self)) else {
+                return out.error("ERR Invalid master port")
+            }
+            guard let member = Address("\(Address(host: host, port: port))") else {
+                return out.error(Self.joinsAtStart)
+            }
+            let listen = unsafe state.pointee.options.current.listen
+            advice =
+                "A node joins a cluster when it starts. Stop this one, set the cluster's "
+                + "CLUSTER_SECRET, and run: needletail \(listen) \(member) --dir EMPTY_DIRECTORY"
+        }
+        out.begin(error: "ERR ")
+        out.add(advice)
+        out.endLine()
     }
 
     private mutating func forget(_ words: RESPWords, into out: inout RESPWriter) {

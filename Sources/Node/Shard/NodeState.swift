@@ -36,6 +36,7 @@ import Synchronization
     /// Clients that use CLIENT TRACKING.
     let trackers = Atomic<Int>(0)
     let scripts = Scripts()
+    let options = LiveOptions()
     /// Shared state of the Redis server commands: SLOWLOG, MONITOR, CLIENT PAUSE, CONFIG SET.
     let desk = ServerDesk()
     /// The counters at the last CONFIG RESETSTAT. INFO counts from there.

@@ -37,9 +37,6 @@ import Wire
     var respListenerIsLoopback = false
     /// Only this machine reaches the node, and it has no `ADMIN_PASSWORD`.
     var isLocalMode = false
-    var signup = Signup.closed
-    /// `--scripts everyone`.
-    var everybodyRunsScripts = false
     /// Whether there is an `ADMIN_PASSWORD`.
     var hasAdmin = false
     var memoryBytesMax = 0

@@ -26,6 +26,7 @@ public enum Node {
     }
 
     private static func serve(_ configuration: Configuration) throws(SystemError) -> Int32 {
+        var configuration = configuration
         CrashReport.install(program: "needletail", version: OptionsText.number)
         let log = Log(level: configuration.logLevel, format: configuration.logFormat)
         Memory.returnLongBlocks()
@@ -48,6 +49,7 @@ public enum Node {
             configuration, nodeID: directory.nodeID, bound: listener.address,
             directory: directory.path, log: log)
         let cluster = try door.enter()
+        configuration = door.configuration
         var keyspace = try keyspaceSettings(
             configuration, shardCount: shardCount, seed: KeyspaceSeed.open(directory.path))
         if let cluster { keyspace.share(as: cluster.origin) }
@@ -70,13 +72,6 @@ public enum Node {
         settings.hasAdmin = configuration.adminPassword != nil
         settings.isLocalMode =
             settings.listenerIsLoopback && respListener?.isLoopback != false && !settings.hasAdmin
-        settings.signup =
-            switch configuration.signup {
-            case .open: .open
-            case .closed: .closed
-            case nil: settings.isLocalMode ? .local : .closed
-            }
-        settings.everybodyRunsScripts = configuration.scripts == .everyone
         settings.memoryBytesMax = keyspace.memoryBytesMax * shardCount
         settings.isStrongByDefault = configuration.consistency == .strong
         settings.evicts = keyspace.eviction == .lru
@@ -105,7 +100,9 @@ public enum Node {
         logIO(choice, log)
         warnOfNetworkSettings(configuration, listener.address, log)
 
-        let registry = TableRegistry(seed: keyspace.seed, inherited: inheritedRules(configuration))
+        let registry = TableRegistry(seed: keyspace.seed)
+        let options = unsafe state.pointee.options
+        options.begin(with: configuration, registry)
         let origin = UInt64.random(in: .min ... .max)
         let owners = OwnerNumbers.make()
         let contentTypes = ContentTypes(seed: keyspace.seed)
@@ -166,6 +163,10 @@ public enum Node {
             try DumpImport(disk: disk, directory: directory.path, file: dump, log: log)
                 .runAtFirstStart()
             let loaded = try loading.load()
+            if let conflict = configuration.takeOver(door.savedRules + loaded.rules) {
+                throw LoadFailure(conflict)
+            }
+            options.begin(with: configuration, registry)
             unsafe try database?.load(into: &loaded.shards[0].pointee.accounts)
             let keyEvents =
                 configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.keyEvents
@@ -179,8 +180,8 @@ public enum Node {
         }
         try database?.start()
         unsafe state.pointee.wakeAll()
-        door.open(exchange, cluster, signingKey: accounts.jwtKey)
-        logWhoGetsIn(settings, bound: bound, directory: directory.path, log)
+        door.open(exchange, cluster, options, signingKey: accounts.jwtKey)
+        logWhoGetsIn(settings, options, bound: bound, directory: directory.path, log)
         log.info("listening", ("addr", bound), ("open", homePage(at: bound)))
         if let respListener { log.info("listening for RESP", ("addr", respListener.text)) }
         let signal = wait(signals, renewing: certificates)
@@ -292,26 +293,6 @@ public enum Node {
         }
     }
 
-    /// The rules of tables that have none of their own.
-    private static func inheritedRules(_ configuration: Configuration) -> TableRules {
-        let read: ReadRule =
-            switch configuration.tableRead {
-            case .everybody: .open
-            case .authenticated: .authenticated
-            case .owner: .owner
-            case .granted: .granted
-            case .admin: .admin
-            }
-        let write: WriteRule =
-            switch configuration.tableWrite {
-            case .owner: .owner
-            case .authenticated: .authenticated
-            case .granted: .granted
-            case .admin: .admin
-            }
-        return TableRules(read: read, write: write)
-    }
-
     private static func logIO(_ choice: IOProbe.Choice, _ log: Log) {
         switch choice {
         case .uring(let features):
@@ -323,9 +304,10 @@ public enum Node {
 
     /// Logs one line that tells the operator how to get write access.
     private static func logWhoGetsIn(
-        _ settings: ShardSettings, bound: String, directory: String, _ log: Log
+        _ settings: ShardSettings, _ options: LiveOptions, bound: String, directory: String,
+        _ log: Log
     ) {
-        switch (settings.signup, settings.hasAdmin) {
+        switch (options.signup(isLocalMode: settings.isLocalMode), settings.hasAdmin) {
         case (.open, _): log.info("accounts", ("made_by", "everybody who reaches the node"))
         case (.local, _):
             log.info(

@@ -135,8 +135,7 @@ extension Shard {
     mutating func settingsStored(
         _ ticket: UInt64, _ table: TableNumber, _ settings: TableSettingsBody.Settings
     ) {
-        let inherited = store.tables.inherited
-        store.registry.change(table) { settings.apply(to: &$0, inherited: inherited) }
+        store.registry.change(table, settings)
         store.registry.update(&store.tables)
         releaseHome()
         afterReceipts { shard, receipts in

@@ -53,11 +53,10 @@ import Synchronization
     private let renames = Atomic<Int>(0)
 
     /// The rules of tables that have none of their own.
-    let inherited: TableRules
+    var inherited: TableRules { known.withLock { $0.tables.inherited } }
 
-    init(seed: UInt64, inherited: TableRules = TableRules()) {
-        self.inherited = inherited
-        var tables = Tables(seed: seed, inherited: inherited)
+    init(seed: UInt64) {
+        var tables = Tables(seed: seed)
         ReservedTable.open(in: &tables)
         known = Guarded(Known(tables: tables))
     }
@@ -107,13 +106,29 @@ import Synchronization
     }
 
     /// Changes a table's settings for every shard. Each shard applies them from its next turn on.
-    func change(_ number: TableNumber, _ change: (inout TableInfo) -> Void) {
+    func change(_ number: TableNumber, _ change: TableSettingsBody.Settings) {
         known.withLock { known in
             if known.tables[number].isAwaited { Self.keep(number, &known) }
             var info = known.tables[number]
-            change(&info)
+            change.apply(to: &info, inherited: known.tables.inherited)
             known.tables[number] = info
             settings.store(known.note(number), ordering: .releasing)
+        }
+    }
+
+    /// Changes the rules of all tables that have none of their own.
+    func inherit(_ rules: TableRules) {
+        known.withLock { known in
+            guard rules != known.tables.inherited else { return }
+            known.tables.inherited = rules
+            for number in 0..<TableNumber(known.tables.count) {
+                let info = known.tables[number]
+                if info.space == .shared { known.tables[number].rules = info.own.over(rules) }
+            }
+            // Every copy now misses a forgotten change, so it is compared as a whole.
+            known.forgotten += known.changes.count + 1
+            known.changes = []
+            settings.store(known.forgotten, ordering: .releasing)
         }
     }
 
@@ -194,6 +209,7 @@ import Synchronization
         copy.changesSeen = known.forgotten + known.changes.count
         let before = copy.count
         if seen < 0 {
+            copy.inherited = known.tables.inherited
             copyChanges(0..<TableNumber(before), known.tables, to: &copy)
         } else if seen < known.changes.count {
             copyChanges(known.changes[seen...].filter { $0 < before }, known.tables, to: &copy)

@@ -264,7 +264,7 @@ extension CommandTable {
         CommandRow(
             .replicaof, 3, [.admin, .noscript, .stale, .noAsyncLoading, .adminOnly], .none, .server,
             "5.0.0",
-            "host port|NO ONE", "Joins another node's cluster; not yet. NO ONE leaves it."),
+            "host port|NO ONE", "Not built: the error says how to join or leave a cluster."),
         CommandRow(
             .slaveof, 3, [.admin, .noscript, .stale, .noAsyncLoading, .adminOnly], .none, .server,
             "1.0.0",

@@ -1,0 +1,102 @@
+import Keyspace
+import Machine
+import Options
+import Wire
+
+/// A new value for an option. It is plain data, because it waits among the pending replies.
+struct OptionChange {
+    let option: SharedOption
+    let choice: UInt8
+
+    var value: String { option.choices[Int(choice)] }
+}
+
+/// CONFIG SET of the options that hold for a whole cluster. Like a table's rule, a change needs a
+/// majority, and its reply waits for the disk and for all living members.
+extension Shard {
+    /// The valid change that a CONFIG command asks for, if it asks for nothing else.
+    @inline(never)
+    mutating func optionChange(_ words: RESPWords) -> OptionChange? {
+        guard words.count == 4, unsafe words[1].isOption("set"), unsafe !resp.pointee.mutes,
+            !isLoading
+        else { return nil }
+        let name = unsafe String(decoding: words[2], as: UTF8.self).lowercased()
+        guard let option = SharedOption(rawValue: name) else { return nil }
+        let value = unsafe String(decoding: words[3], as: UTF8.self).lowercased()
+        return option.choices.firstIndex(of: value).map {
+            OptionChange(option: option, choice: UInt8($0))
+        }
+    }
+
+    /// Why a CONFIG SET that did not reach `changeOption` cannot set this value.
+    func whyUnchanged(_ option: SharedOption, _ value: String) -> String {
+        if option == .consistency {
+            return "tables with records cannot change it: set it for an empty one with PUT /TABLE"
+        }
+        guard option.canChange else {
+            return "a node reads it only at its start, and a cluster keeps that of its first node"
+        }
+        guard option.choices.contains(value.lowercased()) else {
+            return "argument(s) must be one of the following: "
+                + option.choices.joined(separator: ", ")
+        }
+        return isLoading
+            ? "the node is loading: try again"
+            : "set it with a command of its own, outside MULTI and SUBSCRIBE"
+    }
+
+    /// False: the command must be tried again.
+    @inline(never)
+    mutating func changeOption(_ line: Line, _ facts: CommandFacts, _ words: RESPWords) -> Bool {
+        flushReplies(line)
+        guard line.state == .open, let change = optionChange(words) else { return true }
+        if line.pendingCount > 0, unsafe !resp.pointee.mustSend { return false }
+        guard mail.pending.hasFreeForRequest, mayWaitForCluster else {
+            _ = refuse(Self.busy)
+            return true
+        }
+        countCommand(facts)
+        let ticket = awaitAnswer(line, [])
+        line.flags.insert(.servesManyKeys)
+        withMajority { shard, hasMajority in
+            if hasMajority { return shard.storeOption(change, ticket: ticket) }
+            shard.answerWaiting(ticket, "-CLUSTERDOWN \(Self.noMajority)\r\n")
+        }
+        return true
+    }
+
+    private mutating func storeOption(_ change: OptionChange, ticket: UInt64) {
+        guard let place = mail.pending.place(of: ticket) else { return }
+        unsafe mail.pending.places[Int(place)].recipient = .option(change)
+        holdHome()
+        let isPosted = unsafe change.option.storedName.withUnsafeBytes { name in
+            unsafe Array("\"\(change.value)\"".utf8).withUnsafeBytes {
+                unsafe store(name, $0, in: ReservedTable.settings, onlyNew: false, ticket: ticket)
+            }
+        }
+        if !isPosted { optionStored(ticket, change, at: nil) }
+    }
+
+    /// `stamp` is that of the record on the disk; nil: the write has failed.
+    @inline(never)
+    mutating func optionStored(_ ticket: UInt64, _ change: OptionChange, at stamp: Stamp?) {
+        releaseHome()
+        guard let stamp else {
+            return answerWaiting(
+                ticket, "-ERR The node could not store the option: see /ready, and try again\r\n")
+        }
+        enforce(change.option, change.value, at: stamp)
+        afterReceipts { shard, receipts in
+            shard.answerWaiting(
+                ticket, receipts.isMajority ? "+OK\r\n" : "-UNCONFIRMED \(Self.unconfirmed)\r\n")
+        }
+    }
+
+    /// Applies a stored option on all shards of this node.
+    mutating func enforce(_ option: SharedOption, _ value: String, at stamp: Stamp) {
+        unsafe state.pointee.options.set(option, to: value, at: stamp, store.registry)
+        store.registry.update(&store.tables)
+        unsafe state.pointee.wakeAll()
+        log.info("option", ("name", option.rawValue), ("value", value))
+    }
+}

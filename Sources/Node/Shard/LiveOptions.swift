@@ -1,0 +1,88 @@
+import Keyspace
+import Machine
+import Options
+import Synchronization
+
+/// The node's options, with the changes that `CONFIG SET` has made on any member.
+///
+/// Each changed option is a record of `ReservedTable.settings`, so it is logged and replicated like
+/// the settings of a table. Such a record overrides the rules in the cluster's file.
+final class LiveOptions: Sendable {
+    private struct Values {
+        var configuration = Configuration()
+        var stamps: [SharedOption: Stamp] = [:]
+    }
+
+    private let values = Guarded(Values())
+    private let areScriptsOpen = Atomic(false)
+
+    var current: Configuration { values.withLock { $0.configuration } }
+    var everybodyRunsScripts: Bool { areScriptsOpen.load(ordering: .relaxed) }
+
+    func signup(isLocalMode: Bool) -> Signup {
+        switch values.withLock({ $0.configuration.signup }) {
+        case .open: .open
+        case .closed: .closed
+        case nil: isLocalMode ? .local : .closed
+        }
+    }
+
+    /// Called before the node serves records.
+    func begin(with configuration: Configuration, _ registry: TableRegistry) {
+        values.withLock { $0.configuration = configuration }
+        enforce(configuration, registry)
+    }
+
+    /// A local change arrives here after its sync, so a later one of another node may overtake it.
+    func set(_ option: SharedOption, to value: String, at stamp: Stamp, _ registry: TableRegistry) {
+        values.withLock { values in
+            guard stamp >= values.stamps[option] ?? stamp,
+                values.configuration.set(option, to: value)
+            else { return }
+            values.stamps[option] = stamp
+            enforce(values.configuration, registry)
+        }
+    }
+
+    private func enforce(_ configuration: Configuration, _ registry: TableRegistry) {
+        areScriptsOpen.store(configuration.scripts == .everyone, ordering: .relaxed)
+        registry.inherit(Self.inheritedRules(configuration))
+    }
+
+    /// The rules of tables that have none of their own.
+    private static func inheritedRules(_ configuration: Configuration) -> TableRules {
+        let read: ReadRule =
+            switch configuration.tableRead {
+            case .everybody: .open
+            case .authenticated: .authenticated
+            case .owner: .owner
+            case .granted: .granted
+            case .admin: .admin
+            }
+        let write: WriteRule =
+            switch configuration.tableWrite {
+            case .owner: .owner
+            case .authenticated: .authenticated
+            case .granted: .granted
+            case .admin: .admin
+            }
+        return TableRules(read: read, write: write)
+    }
+}
+
+/// The record of a changed option. Its value is a JSON string.
+extension SharedOption {
+    /// No table has a name that begins with `_`.
+    var storedName: [UInt8] { Array("_\(rawValue)".utf8) }
+
+    static func stored(
+        _ key: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer
+    ) -> (option: SharedOption, value: String)? {
+        let name = unsafe Array(key)
+        guard name.first == UInt8(ascii: "_"),
+            let option = allCases.first(where: { $0.canChange && $0.storedName == name })
+        else { return nil }
+        let quoted = unsafe Array(value)
+        return (option, String(decoding: quoted.dropFirst().dropLast(), as: UTF8.self))
+    }
+}

@@ -1,0 +1,72 @@
+/// An option that holds for all members of a cluster.
+///
+/// Members exchange and store it as a *rule*: `--table-read owner`, or `no --token-keys`.
+public enum SharedOption: String, Sendable, CaseIterable {
+    case consistency
+    case tableRead = "table-read"
+    case tableWrite = "table-write"
+    case signup, scripts
+    case tokenKeys = "token-keys"
+    case tokenIssuer = "token-issuer"
+    case tokenAudience = "token-audience"
+
+    /// The values that `CONFIG SET` takes; empty if the option cannot change while a node runs.
+    public var choices: [String] {
+        switch self {
+        case .tableRead: ReadChoice.allCases.map(\.rawValue)
+        case .tableWrite: WriteChoice.allCases.map(\.rawValue)
+        case .signup: SignupChoice.allCases.map(\.rawValue)
+        case .scripts: ScriptsChoice.allCases.map(\.rawValue)
+        case .consistency, .tokenKeys, .tokenIssuer, .tokenAudience: []
+        }
+    }
+
+    public var canChange: Bool { !choices.isEmpty }
+
+    public func rule(_ value: String?) -> String {
+        value.map { "--\(rawValue) \($0)" } ?? "no --\(rawValue)"
+    }
+}
+
+extension Configuration {
+    public subscript(option: SharedOption) -> String? {
+        switch option {
+        case .consistency: consistency.rawValue
+        case .tableRead: tableRead.rawValue
+        case .tableWrite: tableWrite.rawValue
+        case .signup: signup?.rawValue
+        case .scripts: scripts.rawValue
+        case .tokenKeys: tokenKeys
+        case .tokenIssuer: tokenIssuer
+        case .tokenAudience: tokenAudience
+        }
+    }
+
+    public var sharedRules: [String] { SharedOption.allCases.map { $0.rule(self[$0]) } }
+
+    /// Takes the values of a cluster's rules. For each option the last rule counts.
+    /// Returns why this node must not start with them, or nil.
+    public mutating func takeOver(
+        _ rules: [String], of options: [SharedOption] = SharedOption.allCases
+    ) -> String? {
+        for option in options {
+            let (start, unset) = (option.rule(""), option.rule(nil))
+            guard let rule = rules.last(where: { $0.hasPrefix(start) || $0 == unset }),
+                rule != option.rule(self[option])
+            else { continue }
+            if let source = sources[option.rawValue] {
+                return "the cluster runs with \(rule): leave out \(source)"
+                    + (option.canChange ? "; CONFIG SET changes the option for all nodes" : "")
+            }
+            guard rule != unset, set(option, to: String(rule.dropFirst(start.count))) else {
+                return "the cluster runs with \(rule), which this version does not know: update it"
+            }
+        }
+        return contradiction().map { "an option of the cluster conflicts with \($0)" }
+    }
+
+    /// False: the option has no such value.
+    public mutating func set(_ option: SharedOption, to value: String) -> Bool {
+        Option.table.first { $0.name == option.rawValue }?.meaning.read(value, &self) ?? false
+    }
+}
