@@ -40,8 +40,8 @@ struct Session {
     var prompt: String {
         guard link != nil else { return "not connected> " }
         let host = settings.host.contains(":") ? "[\(settings.host)]" : settings.host
-        let number = database == "0" ? "" : "[\(database)]"
-        return "\(host):\(settings.port)\(number)\(isInTransaction ? "(TX)" : "")> "
+        let suffix = database == "0" ? "" : "[\(database)]"
+        return "\(host):\(settings.port)\(suffix)\(isInTransaction ? "(TX)" : "")> "
     }
 
     var isConnected: Bool { link != nil }

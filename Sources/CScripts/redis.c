@@ -129,7 +129,7 @@ static void add(lua_State *L, script *s, const void *bytes, size_t count) {
 
 static size_t head_text(char kind, long long number, char text[32]) {
     text[0] = kind;
-    size_t count = 1 + (size_t)whole_text(number, text + 1);
+    size_t count = 1 + (size_t)integer_text(number, text + 1);
     memcpy(text + count, "\r\n", 2);
     return count + 2;
 }

@@ -646,7 +646,7 @@ const char *script_log(script *s, int *level) {
 
 // MARK: Numbers
 
-int whole_text(long long number, char text[21]) {
+int integer_text(long long number, char text[21]) {
     unsigned long long left = number < 0 ? -(unsigned long long)number : (unsigned long long)number;
     char digits[20], *end = digits + sizeof digits, *at = end;
     do *--at = (char)('0' + left % 10); while (left /= 10);
@@ -658,7 +658,7 @@ int whole_text(long long number, char text[21]) {
 
 int number_text(double number, char text[64]) {
     if (number >= -9.2e18 && number <= 9.2e18 && number == (double)(long long)number) {
-        return whole_text((long long)number, text);
+        return integer_text((long long)number, text);
     }
     for (int digits = 15; digits <= 17; digits++) {
         int count = snprintf(text, 64, "%.*g", digits, number);

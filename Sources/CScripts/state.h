@@ -25,7 +25,7 @@ void bytes_clear(struct bytes *b);
 // give the same number again.
 int number_text(double number, char text[64]);
 // Writes what "%lld" would. snprintf takes a thousand instructions for that.
-int whole_text(long long number, char text[21]);
+int integer_text(long long number, char text[21]);
 
 void open_redis(lua_State *L);
 // Pushes the value of a reply in RESP.

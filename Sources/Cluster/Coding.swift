@@ -26,6 +26,11 @@ public struct Packer: Sendable {
 
     public mutating func put(_ value: String) { put(Array(value.utf8)) }
 
+    public mutating func put(texts: [String]) {
+        put(UInt32(texts.count))
+        for text in texts { put(text) }
+    }
+
     public mutating func put(_ value: Cursor) {
         put(value.mark)
         put(value.begun)
@@ -72,6 +77,10 @@ public struct Unpacker: Sendable {
     public mutating func takeMark() -> Mark { Mark(take(UInt32.self), take(UInt64.self)) }
     public mutating func takeBytes() -> [UInt8] { Array(slice(Int(take(UInt32.self)))) }
     public mutating func takeText() -> String { String(decoding: takeBytes(), as: UTF8.self) }
+
+    public mutating func takeTexts() -> [String] {
+        (0..<takeCount(bytesMin: 4)).map { _ in takeText() }
+    }
 
     public mutating func takeCursor() -> Cursor {
         var cursor = Cursor()

@@ -26,6 +26,10 @@ public enum SharedOption: String, Sendable, CaseIterable {
     public func rule(_ value: String?) -> String {
         value.map { "--\(rawValue) \($0)" } ?? "no --\(rawValue)"
     }
+
+    fileprivate func isSet(by rule: String) -> Bool {
+        rule.hasPrefix(self.rule("")) || rule == self.rule(nil)
+    }
 }
 
 extension Configuration {
@@ -44,6 +48,23 @@ extension Configuration {
 
     public var sharedRules: [String] { SharedOption.allCases.map { $0.rule(self[$0]) } }
 
+    /// The rules that a member keeps when it restarts. Its `--token-*` flags replace the saved ones,
+    /// because no command changes those.
+    public func rules(restartingWith saved: [String]) -> [String] {
+        // Earlier releases saved no `--token-keys`. They followed the flags of each start.
+        let isOutdated = !saved.contains(where: SharedOption.tokenKeys.isSet)
+        var rules = saved
+        for option in SharedOption.allCases where option != .consistency {
+            let rule = option.rule(self[option])
+            guard isOutdated || !option.canChange && sources[option.rawValue] != nil,
+                !rules.contains(rule)
+            else { continue }
+            rules.removeAll(where: option.isSet)
+            rules.append(rule)
+        }
+        return rules
+    }
+
     /// Takes the values of a cluster's rules. For each option the last rule counts.
     /// Returns why this node must not start with them, or nil.
     public mutating func takeOver(
@@ -51,11 +72,13 @@ extension Configuration {
     ) -> String? {
         for option in options {
             let (start, unset) = (option.rule(""), option.rule(nil))
-            guard let rule = rules.last(where: { $0.hasPrefix(start) || $0 == unset }),
+            guard let rule = rules.last(where: option.isSet),
                 rule != option.rule(self[option])
             else { continue }
             if let source = sources[option.rawValue] {
-                return "the cluster runs with \(rule): leave out \(source)"
+                // The URL of the keys may hold a password.
+                let shown = option == .tokenKeys && rule != unset ? "other --token-keys" : rule
+                return "the setting in force is \(shown): leave out \(source)"
                     + (option.canChange ? "; CONFIG SET changes the option for all nodes" : "")
             }
             guard rule != unset, set(option, to: String(rule.dropFirst(start.count))) else {

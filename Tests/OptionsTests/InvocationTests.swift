@@ -50,6 +50,19 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(node.takeOver([rule])?.contains(words) == true)
     }
 
+    @Test func `an upgrade keeps tables closed that a flag has closed`() throws {
+        var node = try configuration(["--table-read", "owner"])
+        let rules = node.rules(restartingWith: ["--table-read public", "--signup open"])
+        #expect(node.takeOver(rules) == nil)
+        #expect(node[.tableRead] == "owner" && node[.signup] == nil)
+    }
+
+    @Test func `a restart changes the token options, and no others`() throws {
+        let node = try configuration(["--token-keys", "new.pem", "--signup", "open"])
+        let rules = node.rules(restartingWith: ["--signup closed", "no --token-keys"])
+        #expect(rules == ["--signup closed", "--token-keys new.pem"])
+    }
+
     @Test func `--hf sets the time between heartbeats, which must be shorter than --ttl`() throws {
         #expect(try configuration([]).memberHeartbeatMs == 300)
         #expect(try configuration(["--hf", "1s"]).memberHeartbeatMs == 1000)

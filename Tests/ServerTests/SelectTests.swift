@@ -46,6 +46,12 @@ import Testing
         #expect(server.answers)
     }
 
+    @Test func `a read-only script creates no table`() throws {
+        let server = try shape.start()
+        let reply = try RESPCaller(server).ask("EVAL_RO", "redis.call('SELECT', 'new')", "0")
+        #expect(reply.hasPrefix("-NOPERM") && server.answers)
+    }
+
     @Test func `subscribers and caches learn of a change in a named table`() throws {
         let server = try shape.start()
         let (writer, cache) = (try RESPCaller(server), try RESPCaller(server))

@@ -138,10 +138,13 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
         together(check, [one, two])
         one.drain()
         does_not_start(one.start(None, "--table-read", "public"), "leave out --table-read")
-        does_not_start(one.start(None, "--token-keys", keys, "--token-issuer", "them"), "leave out --token-issuer")
         two.kill()
         together(Member.wait_ready, [one.start(None, "--table-read", "authenticated"), two.start()])
         together(check, [one, two])
+        for flags in [["--token-keys", keys, "--token-issuer", "them"], []]:
+            two.kill()
+            two.start(None, *flags).wait_ready()
+            same(option(two, "token-issuer"), "them")
 
 
 @LONG.append

@@ -28,8 +28,8 @@ extension Keyspace {
         let base = live?.stamp
         let made = unsafe change(
             command.splice.inserted, head, command.key, over: ref, live,
-            skipsSame: head.kind == .sortedSet)
-        if made.isSame { return Reply(.found, records[made.ref]) }
+            skipsUnchanged: head.kind == .sortedSet)
+        if made.isUnchanged { return Reply(.found, records[made.ref]) }
         guard made.ref != 0 else { return Reply(made.isEmpty ? .missing : .outOfMemory) }
         if made.isEmpty {
             let tombstone = bury(
@@ -92,17 +92,17 @@ extension Keyspace {
         var isEmpty = false
         /// How many bytes of the changes were carried out: all, unless memory ran out amid them.
         var edited: Int
-        /// Every member was there as the edits put it, and the record is untouched.
-        var isSame = false
+        /// The edits changed nothing.
+        var isUnchanged = false
     }
 
     mutating func change(
         _ edits: UnsafeRawBufferPointer, _ head: Record.Head, _ key: Key, over ref: Ref,
-        _ live: Record?, skipsSame: Bool = false
+        _ live: Record?, skipsUnchanged: Bool = false
     ) -> Made {
         let old = live.map { unsafe Members($0.value) } ?? Members(none: head.kind)
         invariant(old.kind == head.kind, "a change of another kind of collection than there is")
-        if old.isPaged { return unsafe changePages(edits, head, key, ref, skipsSame) }
+        if old.isPaged { return unsafe changePages(edits, head, key, ref, skipsUnchanged) }
         random = random &* 0x9E37_79B9_7F4A_7C15 &+ 0x632B_E59B_D9B4_E019
         members.begin(with: old, seed: random)
         var place = 0
@@ -125,7 +125,7 @@ extension Keyspace {
 
     private mutating func changePages(
         _ edits: UnsafeRawBufferPointer, _ head: Record.Head, _ key: Key, _ first: Ref,
-        _ skipsSame: Bool
+        _ skipsUnchanged: Bool
     ) -> Made {
         var ref = first
         // Members can be removed at the memory limit, too. An edit that needs more pages requests
@@ -135,7 +135,7 @@ extension Keyspace {
         else { return Made(ref: 0, edited: 0) }
         var place = 0
         var edited = 0
-        var isSame = skipsSame && edits.count > 0
+        var isUnchanged = skipsUnchanged && edits.count > 0
         while let edit = unsafe MemberEdits.edit(edits, head.kind, at: &place) {
             var outcome = paged(ref).carryOut(edit)
             while case .needs(let pages) = outcome {
@@ -145,10 +145,10 @@ extension Keyspace {
                 ref = wider
                 outcome = paged(ref).carryOut(edit)
             }
-            if edit.isRemoval || outcome != .done(0, isChanged: false) { isSame = false }
+            if edit.isRemoval || outcome != .done(0, isChanged: false) { isUnchanged = false }
             edited = place
         }
-        if isSame { return Made(ref: ref, edited: edited, isSame: true) }
+        if isUnchanged { return Made(ref: ref, edited: edited, isUnchanged: true) }
         return finish(ref, head, key, edited)
     }
 

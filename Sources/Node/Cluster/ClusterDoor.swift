@@ -14,7 +14,7 @@ struct ClusterDoor {
 
     /// After `enter`, it has the cluster's value for each option that cannot change.
     private(set) var configuration: Configuration
-    /// The rules in the cluster's file. Records override some, so those are compared after loading.
+    /// The rules in the cluster's file. CONFIG SET may have overridden some, so those are checked after loading.
     private(set) var savedRules: [String] = []
     private let nodeID: String
     private let bound: SocketAddress
@@ -43,8 +43,14 @@ struct ClusterDoor {
 
     /// Returns the node's cluster. A node without one first joins the configured cluster, if any.
     mutating func enter() throws(SystemError) -> ClusterFile? {
-        let known = try ClusterFile.read(directory)
-        let cluster = try enter(known)
+        var known = try ClusterFile.read(directory)
+        if let saved = known?.rules, case let rules = configuration.rules(restartingWith: saved),
+            rules != saved
+        {
+            known?.rules = rules
+            try known?.write(directory)
+        }
+        let cluster = try rejoinOrJoin(known)
         savedRules = (cluster ?? known)?.rules ?? []
         let fixed = SharedOption.allCases.filter { !$0.canChange }
         if let conflict = configuration.takeOver(savedRules, of: fixed) {
@@ -53,7 +59,7 @@ struct ClusterDoor {
         return cluster
     }
 
-    private mutating func enter(_ known: ClusterFile?) throws(SystemError) -> ClusterFile? {
+    private mutating func rejoinOrJoin(_ known: ClusterFile?) throws(SystemError) -> ClusterFile? {
         guard let secret = configuration.clusterSecret else {
             if let known, known.membership.members.count > 1 {
                 throw SystemError(
@@ -148,8 +154,7 @@ struct ClusterDoor {
         guard let source = taken.tokenKeys, let reason = TokenKeys.whyUnreadable(source) else {
             return nil
         }
-        return
-            "the cluster runs with --token-keys \(source), which this node cannot read: \(reason)"
+        return "this node cannot read the cluster's --token-keys: \(reason)"
     }
 
     // MARK: Addresses

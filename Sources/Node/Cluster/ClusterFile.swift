@@ -87,8 +87,7 @@ struct ClusterFile: Equatable {
         packer.put(agreedSequence)
         packer.put(agreedStamp)
         packer.put(isRegrouping)
-        packer.put(UInt32(rules.count))
-        for rule in rules { packer.put(rule) }
+        packer.put(texts: rules)
         return Self.signature + packer.bytes
     }
 
@@ -123,7 +122,7 @@ struct ClusterFile: Equatable {
             agreedStamp = from.takeStamp()
             isRegrouping = from.takeFlag()
         }
-        if from.left > 0 { rules = (0..<from.takeCount(bytesMin: 4)).map { _ in from.takeText() } }
+        if from.left > 0 { rules = from.takeTexts() }
         guard from.isWhole, from.left == 0, origin > 0 else { return nil }
     }
 

@@ -19,14 +19,13 @@ enum JoinMessages {
 
     static func packed(rules: [String]) -> [UInt8] {
         var packer = Packer()
-        packer.put(UInt32(rules.count))
-        for rule in rules { packer.put(rule) }
+        packer.put(texts: rules)
         return packer.bytes
     }
 
     static func rules(in bytes: [UInt8]) -> [String]? {
         var from = Unpacker(bytes)
-        let rules = (0..<from.takeCount(bytesMin: 4)).map { _ in from.takeText() }
+        let rules = from.takeTexts()
         return from.isWhole ? rules : nil
     }
 
@@ -99,8 +98,7 @@ struct JoinRequest: Equatable {
         packer.put(member.address)
         packer.put(member.engineAddress)
         packer.put(member.engineName)
-        packer.put(UInt32(rules.count))
-        for rule in rules { packer.put(rule) }
+        packer.put(texts: rules)
         return packer.bytes
     }
 
@@ -119,7 +117,7 @@ struct JoinRequest: Equatable {
         member = Membership.Member(
             origin: 0, nodeID: from.takeText(), address: from.takeText(),
             engineAddress: from.takeText(), engineName: from.takeText())
-        rules = (0..<from.takeCount(bytesMin: 4)).map { _ in from.takeText() }
+        rules = from.takeTexts()
         guard from.isWhole else { return nil }
     }
 }

@@ -22,7 +22,9 @@ extension Shard {
 
     /// The table that SELECT's argument means. Selecting gives no rights: each command checks the
     /// table's rules. A missing table is created if a write over HTTP could create it.
-    mutating func selection(_ word: UnsafeRawBufferPointer, _ context: RESPContext) -> Selection {
+    mutating func selection(
+        _ word: UnsafeRawBufferPointer, _ context: RESPContext, mayCreate: Bool = true
+    ) -> Selection {
         guard unsafe RESPDatabases.isName(word) else {
             guard let number = unsafe RESPNumber.integer(word) else {
                 return .refused(Self.notInteger)
@@ -43,7 +45,7 @@ extension Shard {
         guard space(of: context.table) == .shared else {
             return .refused("ERR the space of an API key has only the databases 0 to 15")
         }
-        guard let table = unsafe table(word, for: context.asker, writes: true) else {
+        guard let table = unsafe table(word, for: context.asker, writes: mayCreate) else {
             return .refused("NOPERM there is no such table, and this user may not create another")
         }
         unsafe state.pointee.desk.hasSelectedByName.store(true, ordering: .sequentiallyConsistent)

@@ -97,7 +97,7 @@ extension Shard {
                 let value = unsafe String(decoding: words[place + 1], as: UTF8.self)
                 let options = unsafe state.pointee.options.current
                 if value == options[option] ?? "" { continue }
-                return refuse(name, whyUnchanged(option, value), into: &out)
+                return refuse(name, optionRefusal(option, value), into: &out)
             }
             if name == "maxmemory" {
                 let text = unsafe String(decoding: words[place + 1], as: UTF8.self)

@@ -1,4 +1,3 @@
-import Glibc
 import Keyspace
 import Machine
 import Wire
@@ -278,13 +277,6 @@ extension Shard {
 }
 
 extension UnsafeRawBufferPointer {
-    /// `elementsEqual` takes some 25 instructions for each byte.
-    func hasSameBytes(as other: UnsafeRawBufferPointer) -> Bool {
-        guard count == other.count else { return false }
-        guard let one = baseAddress, let two = other.baseAddress else { return true }
-        return unsafe memcmp(one, two, count) == 0
-    }
-
     /// Whether the word is this option, in upper or lower case. `option` must be in lower case.
     @inline(__always)
     func isOption(_ option: StaticString) -> Bool {

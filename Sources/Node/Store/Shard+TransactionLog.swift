@@ -170,8 +170,8 @@ extension Shard {
         for entry in unsafe transaction.pointee.queue.entries { syncIfStrong(entry.context.table) }
     }
 
-    /// A script on this shard alone is safe at the turn's commit point, like a plain write. If it
-    /// kept its locks until then, only one script a turn would get a busy key.
+    /// A script on this shard alone is safe at the turn's commit point, like a plain write. Holding
+    /// its locks until then would limit a busy key to one script per turn.
     private func mayEndAtOnce(_ transaction: UnsafeMutablePointer<RESPTransaction>) -> Bool {
         guard !store.commitPoint.waitsForDisk, !store.hasStrongTables else { return false }
         let shard = number

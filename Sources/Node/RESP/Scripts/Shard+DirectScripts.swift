@@ -83,7 +83,7 @@ extension Shard {
                 guard isShortAndLocal(called, call, run.context) else { return event }
                 if !needsAll {
                     let isDeclared = called.keys(call).allSatisfy { key in
-                        facts.keys(words).contains { unsafe words[$0].hasSameBytes(as: call[key]) }
+                        facts.keys(words).contains { unsafe words[$0].isSame(as: call[key]) }
                     }
                     guard isDeclared, run.context.table == table else { return event }
                 }

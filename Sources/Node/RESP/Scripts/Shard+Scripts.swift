@@ -90,7 +90,7 @@ extension Shard {
         let forgotten = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
         if let (last, known) = unsafe resp.pointee.lastScript, known == forgotten {
             let bytes = command.namesScript ? last.name.digits : last.bytes
-            if unsafe bytes.withUnsafeBytes({ unsafe word.hasSameBytes(as: $0) }) {
+            if unsafe bytes.withUnsafeBytes({ unsafe word.isSame(as: $0) }) {
                 return .success(last)
             }
         }
@@ -393,6 +393,7 @@ extension Shard {
             return .refused("Wrong number of args calling Redis command from script")
         }
         var flags = facts.flags
+        // A command with one key has no subcommands.
         if !facts.hasOneKey, words.count > 1, !CommandTable.row(facts.command).subcommands.isEmpty {
             guard let row = unsafe subcommand(facts.command, words[1]) else {
                 return .refused("Unknown Redis command called from script")
@@ -433,7 +434,7 @@ extension Shard {
         }
         if facts.command == .select {
             // For the rest of the script only.
-            switch unsafe selection(words[1], run.context) {
+            switch unsafe selection(words[1], run.context, mayCreate: run.mayWrite) {
             case .refused(let why): return .answer(Array("-\(why)\r\n".utf8))
             case .table(let table): run.context.table = table
             }

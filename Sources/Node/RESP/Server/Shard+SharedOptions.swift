@@ -29,12 +29,12 @@ extension Shard {
     }
 
     /// Why a CONFIG SET that did not reach `changeOption` cannot set this value.
-    func whyUnchanged(_ option: SharedOption, _ value: String) -> String {
+    func optionRefusal(_ option: SharedOption, _ value: String) -> String {
         if option == .consistency {
             return "tables with records cannot change it: set it for an empty one with PUT /TABLE"
         }
         guard option.canChange else {
-            return "a node reads it only at its start, and a cluster keeps that of its first node"
+            return "a node reads it only at its start: restart each node with the new flag"
         }
         guard option.choices.contains(value.lowercased()) else {
             return "argument(s) must be one of the following: "
