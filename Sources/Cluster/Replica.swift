@@ -166,6 +166,9 @@ public struct Replica: Sendable {
     /// A new node accepts no changes and no writes until it has its first copy.
     public private(set) var isNew: Bool
     public private(set) var horizon = Stamp(rawValue: 0)
+    /// A relay brings old tombstones that a complete member may lack. So a stamp becomes the horizon
+    /// only when all members have also passed the claims that followed those relays.
+    private var nextHorizon: (stamp: Stamp, newestClaim: Stamp)?
 
     private var last: UInt64 { outboxStart + UInt64(outbox.count) }
 
@@ -231,6 +234,7 @@ public struct Replica: Sendable {
             self.members[member, default: Member()].cursor = cursor
             if !members.contains(member) { self.members[member]?.leave() }
         }
+        if flaw != .stampsReused { clock.restore(newestClaim) }
     }
 
     // MARK: Writes of this node
@@ -432,14 +436,23 @@ public struct Replica: Sendable {
             stored: none, storedSequence: 0, isEnd: true)
     }
 
+    /// The highest claim of any member. A new node's writes must come after it, because the others
+    /// may count themselves complete up to there.
+    public var newestClaim: Stamp {
+        members.values.reduce(max(safe.claim, copied)) { max($0, $1.cursor.claim) }
+    }
+
     private mutating func moveHorizon(_ records: inout some Records) {
         var lowest = safe.complete
         if flaw != .tombstonesDropEarly {
             for member in members.values { lowest = min(lowest, member.complete) }
         }
-        guard lowest > horizon else { return }
-        horizon = lowest
-        records.dropTombstones(upTo: horizon)
+        if let next = nextHorizon {
+            guard lowest > next.newestClaim else { return }
+            horizon = max(horizon, next.stamp)
+            records.dropTombstones(upTo: horizon)
+        }
+        nextHorizon = lowest > horizon ? (lowest, newestClaim) : nil
     }
 
     // MARK: The stream `E`
@@ -692,6 +705,7 @@ public struct Replica: Sendable {
         copied = max(copied, copy.complete)
         if isNew {
             isNew = false
+            clock.restore(newestClaim)
             horizon = copy.horizon
             records.dropTombstones(upTo: horizon)
             records.keepJoined(complete: copied)

@@ -126,10 +126,13 @@ public struct EventualTrial {
 
     // MARK: Fault injection
 
+    /// These trials have more faults, and calms of any length.
+    private var isRough: Bool { seed % 7 == 2 }
+
     private mutating func step() {
         now += Int64(random.once(in: 4) ? random.below(400) : random.below(20))
         let index = random.below(nodes.count)
-        switch random.below(100) {
+        switch isRough && random.once(in: 10) ? 92 + random.below(9) : random.below(100) {
         case 0..<18: write(index)
         case 18..<40: tick(index)
         case 40..<46: beginSync(index)
@@ -165,7 +168,7 @@ public struct EventualTrial {
             nodes[index].isCut = false
             if !nodes[index].isUp { start(index) }
         }
-        for _ in 0..<8 { round() }
+        for _ in 0..<(isRough ? random.below(30) : 8) { round() }
         isMended = false
         flights += delayed
     }
@@ -473,6 +476,9 @@ public struct EventualTrial {
     }
 
     private func compare() throws(Finding) {
+        guard Set(writes.map(\.entry.stamp.rawValue)).count == writes.count else {
+            throw finding("two writes have the same stamp")
+        }
         // Compare only live records: one node may have dropped a tombstone that another still
         // keeps.
         let first = nodes[0].records.living

@@ -62,6 +62,14 @@ private struct NoRecords: Records {
         _ = try EventualTrial.run(seed: 3_100_024_033)
     }
 
+    @Test func `a relayed tombstone stays until every member has it`() throws {
+        _ = try EventualTrial.run(seed: 4_100_212_890)
+    }
+
+    @Test func `a new member with a slow clock loses no write`() throws {
+        _ = try EventualTrial.run(seed: 4_100_306_040)
+    }
+
     @Test(arguments: [15_863, 26_109, 64_587] as [UInt64])
     func `a write that reached only a copy comes back to its node after a crash`(_ seed: UInt64)
         throws

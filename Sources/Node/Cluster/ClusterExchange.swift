@@ -12,8 +12,8 @@ import Synchronization
         /// Share changes from now on, with stamps of this origin that come after all before. `isNew`: the
         /// first copy is still to come, so clients have to wait.
         case share(origin: Origin, after: Stamp, isNew: Bool)
-        /// The first copy is here.
-        case open
+        /// The first copy is here. Writes get greater stamps than this one, even if the clock is slow.
+        case open(after: Stamp)
         /// Records of other nodes.
         case merge([Entry])
         /// The shard replies `synced` once all earlier changes are durable.

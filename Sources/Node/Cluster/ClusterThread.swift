@@ -481,7 +481,7 @@ final class ClusterThread {
         }
         if sync.opens, isClosed {
             isClosed = false
-            exchange.sendAll(.open)
+            exchange.sendAll(.open(after: replica!.newestClaim))
             viewDueMs = 0
             log.info("cluster joined", ("ms", Int(nowMs - startedMs)))
         }

@@ -57,7 +57,8 @@ extension Shard {
             store.peers.origin = origin
             unsafe state.pointee.desk.set(.cluster, true)
             store.peers.isNew = isNew
-        case .open:
+        case .open(let stamp):
+            store.keyspace.restore(stamp)
             store.peers.isNew = false
             measureKeyspace()
             resumeAwaitingStreams()
