@@ -2,7 +2,7 @@ import Glibc
 import Machine
 import Synchronization
 
-/// `push` and `hold`: streams that listen, and for `push` threads that write.
+/// Runs `push` and `hold`. Both open listening streams, and `push` also starts writing threads.
 struct PushRun {
     let settings: Settings
     let peer: Peer

@@ -123,7 +123,7 @@ enum Completion {
 
     private static func remaining(of parts: [String], after words: [String]) -> [String] {
         var parts = parts
-        /// Words that belong to an option typed before.
+        /// The number of following words that are arguments of an option already typed.
         var owed = 0
         for word in words {
             if owed > 0 {

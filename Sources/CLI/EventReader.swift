@@ -1,7 +1,7 @@
 /// Parses Server-Sent Events, however the bytes are split.
 struct EventReader {
     struct Event: Equatable {
-        /// Empty for data; the name of a control message.
+        /// The name of a control event; empty for a data event.
         var name = ""
         var data = ""
         var id: String?

@@ -27,7 +27,7 @@ struct History {
         if let path { Files.append(path, Array((line + "\n").utf8)) }
     }
 
-    /// Passwords are not kept.
+    /// Whether the line may contain a password. Such lines are not saved in the history.
     static func isSecret(_ line: String) -> Bool {
         let words = line.lowercased().split(separator: " ")
         switch words.first {

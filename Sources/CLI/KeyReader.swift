@@ -158,7 +158,7 @@ struct KeyReader {
         return Self.arrow(sequence[end], modifier: modifier).map { .key($0) } ?? .nothing
     }
 
-    /// Modifier 1 is none; with control (5) or meta (3) an arrow goes by words.
+    /// Modifier 1 is none; with control (5) or meta (3), an arrow key moves by words.
     private static func arrow(_ final: UInt8, modifier: Int) -> Key? {
         switch final {
         case UInt8(ascii: "A"): .up

@@ -13,7 +13,7 @@ struct Pipe {
     private let printError: (String) -> Void
 
     private static let pieceBytes = 1 << 16
-    /// Errors that are shown; the rest is only counted.
+    /// The most errors that are printed. Later ones are only counted.
     private static let errorsShown = 10
 
     init(_ link: Link, printError: @escaping (String) -> Void) {

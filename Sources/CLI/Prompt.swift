@@ -9,7 +9,7 @@ struct Prompt {
     private var keys = KeyReader()
     private var screen = Screen()
 
-    /// How long after an escape byte the rest of its sequence may take to come.
+    /// How long to wait for the rest of a sequence after an escape byte.
     private static let escapeMs: Int32 = 50
 
     init(terminal: Terminal, session: Session, history: History) {
@@ -57,7 +57,7 @@ struct Prompt {
         defer { terminal.leaveEditing() }
         draw()
         while true {
-            // Several keys that came at once are drawn once.
+            // Redraw only once for several keys that arrive together.
             var isStale = false
             while let key = keys.next() ?? settled() {
                 // `press` mutates `self`, so the completion closure uses a copy of the session.

@@ -1,7 +1,7 @@
 import COpenSSL
 import Glibc
 
-/// TLS on a link, as a browser would speak it.
+/// A TLS client on top of a `Link`.
 @safe final class SecureLink {
     private let handle: OpaquePointer
     private let context: OpaquePointer

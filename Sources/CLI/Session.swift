@@ -21,7 +21,7 @@ struct Session {
     /// A number, or the name of a table.
     private var database: String
     private(set) var isInTransaction = false
-    /// nil: the session stays with its server.
+    /// The cluster members to fail over to; nil if the session stays with its server.
     var topology: Topology?
 
     /// The limit on cluster redirections of one command, which stops redirect loops.
@@ -52,7 +52,7 @@ struct Session {
 
     private func printError(_ text: String) { Files.write(2, Array((text + "\n").utf8)) }
 
-    /// At a prompt an error is a reply as any other; elsewhere it is kept out of the output.
+    /// Prints a reply. An error goes to stdout at the prompt, and to stderr otherwise.
     private func show(_ value: RESPValue, isPlain: Bool = false) -> Outcome {
         guard case .error(let bytes) = value else {
             out(ReplyText.render(value, form, isPlain: isPlain))
@@ -102,7 +102,7 @@ struct Session {
         return ["AUTH"] + (settings.user.map { [$0] } ?? []) + [password]
     }
 
-    /// Says who we are, which protocol we speak and which database we mean.
+    /// Sets up a new connection with AUTH, HELLO and SELECT, as needed.
     private mutating func introduce() -> Bool {
         if !login.isEmpty, !isTaken(login) { printError("Warning: AUTH failed") }
         if settings.protocolVersion == 3, !isTaken(["HELLO", "3"]) {

@@ -97,7 +97,7 @@ struct Settings: Equatable, Sendable {
             case "--stat": settings.survey = .stat
             case "--latency": settings.survey = .latency
             case "--pipe": settings.pipes = true
-            // Redirections are always followed.
+            // Accepted for compatibility with redis-cli. Redirections are always followed.
             case "-c": break
             default:
                 guard takesValue.contains(flag) else {

@@ -29,7 +29,7 @@ struct Survey {
 
     // MARK: Keys
 
-    /// All keys, in pages.
+    /// Scans all keys and passes them to `body` page by page.
     private mutating func scan(_ body: (inout Survey, [[UInt8]]) -> Void) -> Bool {
         var cursor = Array("0".utf8)
         repeat {
@@ -123,7 +123,7 @@ struct Survey {
         return true
     }
 
-    /// The lines of INFO by their names, and `keys` of all databases together.
+    /// Parses INFO into names and values. Adds `keys`, the total over all databases.
     static func figures(_ info: String) -> [String: String] {
         var figures: [String: String] = [:]
         var keys = 0

@@ -28,7 +28,7 @@ struct Terminal {
         _ = unsafe tcsetattr(0, TCSADRAIN, &before)
     }
 
-    /// While a command runs, Ctrl-C is a signal and keys are not shown in between.
+    /// Sets the mode for a running command: Ctrl-C sends a signal, and keys are not echoed.
     func enterWaiting() {
         var waiting = original
         waiting.c_lflag &= ~tcflag_t(ECHO | ICANON)

@@ -1,14 +1,14 @@
 import Wire
 
-/// The members of the server's cluster, which it pushes on a connection of its own. The prompt goes on with
-/// another member when its server is gone.
+/// Tracks the members of the server's cluster over a separate connection. If the server goes away,
+/// the prompt fails over to another member.
 final class Topology {
     struct Member: Equatable {
         var host: String
         var port: UInt16
     }
 
-    /// The living members besides the server.
+    /// The other live members of the cluster.
     private(set) var others: [Member] = []
     private var link: Link?
     private var parser = RESPReplyParser()
@@ -25,12 +25,13 @@ final class Topology {
             commands.filter { !$0.isEmpty }.flatMap { Session.request($0.map { Array($0.utf8) }) })
     }
 
-    /// Takes the maps that have arrived.
+    /// Applies the topology updates that have arrived.
     func update() {
         while let link {
             switch parser.next() {
             case .reply(.bulk(let info)) where info.first == UInt8(ascii: "#"):
-                // On another kind of server anybody could publish a map, and get the password that way.
+                // Trust only Needletail. On another server any client could publish a fake topology
+                // and receive our password on failover.
                 let lines = info.split(separator: UInt8(ascii: "\n"))
                 if !lines.contains(where: { $0.starts(with: "needletail_version:".utf8) }) {
                     self.link = nil

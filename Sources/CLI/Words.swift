@@ -82,7 +82,7 @@ enum Words {
         }
     }
 
-    /// The bytes in quotes, as redis-cli shows a string: what is not printable ASCII is escaped.
+    /// Quotes the bytes as redis-cli does, and escapes everything except printable ASCII.
     static func quoted(_ bytes: [UInt8]) -> [UInt8] {
         var text: [UInt8] = [UInt8(ascii: "\"")]
         for byte in bytes {

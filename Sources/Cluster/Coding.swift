@@ -39,8 +39,8 @@ public struct Packer: Sendable {
     }
 }
 
-/// Reads what a `Packer` has built, and never past its end. Once something is missing, `isWhole` is false and
-/// everything reads as zero.
+/// Reads what a `Packer` has built, and never past its end. Once something is missing, `isWhole` is
+/// false and everything reads as zero.
 public struct Unpacker: Sendable {
     private let bytes: ArraySlice<UInt8>
     private var place: Int
@@ -101,7 +101,7 @@ public struct Unpacker: Sendable {
 }
 
 extension Batch {
-    /// The format of messages between nodes. A node refuses those that are newer than it knows.
+    /// The format version of messages between nodes. A node refuses messages of a newer version.
     public static let format: UInt8 = 1
 
     public var packed: [UInt8] {
@@ -126,7 +126,7 @@ extension Batch {
         return packer.bytes
     }
 
-    /// nil: these bytes are no batch that this version understands.
+    /// Decodes a batch. nil: the bytes are not a batch that this version understands.
     public init?(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
         guard from.take(UInt8.self) == Batch.format else { return nil }
@@ -222,7 +222,7 @@ extension Proposal {
         return packer.bytes
     }
 
-    /// nil: these bytes are no proposal that this version understands.
+    /// Decodes a proposal. nil: the bytes are not a proposal that this version understands.
     public init?(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
         guard from.take(UInt8.self) == Batch.format else { return nil }

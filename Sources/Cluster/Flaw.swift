@@ -3,15 +3,15 @@
 public enum Flaw: String, CaseIterable, Sendable {
     /// The outbox pointer moves when a batch is sent, not when it is stored.
     case pointerMovesEarly = "pointer-moves-early"
-    /// A live message is taken although one before it is missing.
+    /// A live message is applied although an earlier one is missing.
     case gapIgnored = "gap-ignored"
-    /// What a member lost in a crash is not sent back to it.
+    /// Changes that a member lost in a crash are not sent back to it.
     case lostTailIgnored = "lost-tail-ignored"
     /// Tombstones are dropped as soon as this node has everything, whatever the others have.
     case tombstonesDropEarly = "tombstones-drop-early"
-    /// After a crash a stamp may be given a second time.
+    /// After a crash, a stamp may be issued a second time.
     case stampsReused = "stamps-reused"
-    /// A copy is merged although deletes that it lacks were forgotten since.
+    /// An old copy is merged, although it lacks deletes whose tombstones are already dropped.
     case oldCopyMerged = "old-copy-merged"
     /// The last entry to arrive wins, whatever its stamp.
     case mergedByArrival = "merged-by-arrival"
@@ -25,7 +25,8 @@ public enum Flaw: String, CaseIterable, Sendable {
     case unknownTakenForRefused = "unknown-taken-for-refused"
     /// A node does not recognise its own stored proposal after the reply was lost.
     case ownMessageNotKnown = "own-message-not-known"
-    /// A subject is trimmed up to what all have applied, synced or not.
+    /// A subject is trimmed up to the messages that all members have applied, even if they have not
+    /// synced them.
     case trimmedUnsynced = "trimmed-unsynced"
 
     /// Whether the flaw concerns strong tables.

@@ -1,20 +1,23 @@
-/// Decides which node is the home: the one node that may carry out writes that read first, such as
+/// Decides which node is the home: the one node that may run read-modify-write commands, such as
 /// INCR.
 ///
-/// The home moves to the node that needs it. That node asks every living member. A member grants the
-/// request unless it is the home or has asked earlier; then it first finishes its own work. A grant
-/// names the changes that its sender has, and the asker applies them before it decides anything. This
-/// is the mutual exclusion of Ricart and Agrawala, and the last home stays until another node asks.
+/// The home moves to the node that needs it. That node asks every live member. A member grants the
+/// request at once, unless it is the home or has asked earlier; then it first finishes its own
+/// work. A grant names the changes that its sender has, and the requester applies them before it
+/// decides anything. This is the mutual exclusion algorithm of Ricart and Agrawala. A node stays
+/// the home until another node asks.
 ///
 /// A silent member is left out, so each side of a partition has a home of its own.
 public struct Home: Sendable {
-    /// What the host knows of the other members at this moment.
+    /// The host's current view of the other members.
     public struct Outlook: Sendable {
         /// The other members that may be alive.
         public var living: Set<Origin>
-        /// How far this node has the chain of each member, living or not, its own included.
+        /// This node's position in each member's chain of changes. Includes dead members and this
+        /// node itself.
         public var marks: [Origin: Mark]
-        /// A node that lacks changes does not ask: the others would wait while it catches up.
+        /// A node that lacks changes does not ask to be the home, because the others would wait
+        /// while it catches up.
         public var isCaughtUp: Bool
 
         public init(living: Set<Origin>, marks: [Origin: Mark], isCaughtUp: Bool) {
@@ -26,8 +29,8 @@ public struct Home: Sendable {
 
     public enum Output: Equatable, Sendable {
         case send(Note, to: Origin)
-        /// The host applies all changes that it has received, then calls `arrived`. `hasMajority`: most
-        /// members have granted, and this node has everything that they had.
+        /// The host applies all changes that it has received, then calls `arrived`. `hasMajority`:
+        /// most members have granted, and this node has everything that they had.
         case arrive(hasMajority: Bool)
         /// The host finishes the writes in progress, puts them into its chain, then calls `left`.
         case leave
@@ -37,7 +40,8 @@ public struct Home: Sendable {
 
     private enum Phase { case away, asking, arriving, here, leaving }
 
-    /// Longer than an election of the engine, during which a gap in a chain cannot be filled.
+    /// How long to wait for a live member. This is longer than a leader election in the engine,
+    /// during which gaps in a chain cannot be filled.
     public static let patienceMs: Int64 = 15_000
     /// How long to wait for a majority's changes if they must come from a dead member's chain.
     static let majorityWaitMs: Int64 = 3000
@@ -54,7 +58,7 @@ public struct Home: Sendable {
     private var highest: UInt64 = 0
     private var repeatDueMs: Int64 = 0
     private var grants: [Origin: [Origin: Mark]] = [:]
-    /// The members that were alive when the home came here.
+    /// The members that were alive when this node became the home.
     private var consulted: Set<Origin> = []
     /// Requests of other members that are not granted yet.
     private var requests: [Origin: UInt64] = [:]
@@ -63,7 +67,8 @@ public struct Home: Sendable {
 
     public var isHere: Bool { phase == .here && !isDoubtful }
 
-    /// A write waits for the home. With `anew` the members are asked even if the home is here.
+    /// Notes that a write needs this node to be the home. With `anew`, the members are asked again
+    /// even if it already is.
     public mutating func want(anew: Bool, at now: Int64) {
         if phase == .arriving || (phase == .here && !anew) { return }
         if phase == .here { isDoubtful = true }
@@ -87,8 +92,8 @@ public struct Home: Sendable {
         if phase == .asking, ticket == self.ticket { grants[origin] = marks }
     }
 
-    /// The changes of the others are applied. False: the home is not here after all, and the node asks
-    /// again.
+    /// Call once the other members' changes are applied. False: this node is not the home after
+    /// all, and asks again.
     public mutating func arrived() -> Bool {
         phase = isDoubtful ? .away : .here
         guard phase == .here else { return false }
@@ -99,11 +104,11 @@ public struct Home: Sendable {
 
     public mutating func left() { phase = .away }
 
-    /// Once a turn, after the node has published its chain up to its mark in `outlook`.
+    /// Call once a turn, after the node has published its chain up to its mark in `outlook`.
     public mutating func tick(at now: Int64, _ outlook: Outlook) -> [Output] {
         var outputs: [Output] = []
         if phase == .here {
-            // A member that returns may have been the home of its own side.
+            // A member that comes back may have been the home on its side of a partition.
             consulted.formIntersection(outlook.living)
             guard isDoubtful || !requests.isEmpty || consulted != outlook.living else { return [] }
             phase = .leaving
@@ -116,9 +121,10 @@ public struct Home: Sendable {
             outputs.append(.send(.grant(ticket: theirs, marks: outlook.marks), to: origin))
         }
         guard let sinceMs = wantedSinceMs else { return outputs }
-        // A node that cannot catch up leaves the members a third of the time to answer.
+        // A node that cannot catch up asks anyway, while a third of the timeout is left for the
+        // answers.
         if phase == .away, outlook.isCaughtUp || now - sinceMs >= Self.patienceMs * 2 / 3 {
-            // The time keeps a ticket different from those of an earlier run.
+            // Base the ticket on the time, so that it differs from the tickets before a restart.
             highest = max(highest &+ 1, UInt64(max(0, now)) << 10)
             ticket = highest
             grants = [:]

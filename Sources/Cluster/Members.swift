@@ -1,10 +1,10 @@
 /// Tracks the cluster's members, which of them are alive, and each group's home node.
 ///
-/// Nodes may disagree for a moment about who is alive, and then about a home too. No promise depends
-/// on it: eventual tables use `Home`, and strong tables use conditional appends.
+/// Nodes may disagree for a moment about who is alive, and then about a home too. No promise
+/// depends on it: eventual tables use `Home`, and strong tables use conditional appends.
 public struct Members: Sendable {
     public let me: Origin
-    /// A member is taken for dead after this time without a message.
+    /// A member counts as dead after this time without a message.
     public let silenceMaxMs: Int64
     private var lastReceivedMs: [Origin: Int64] = [:]
 
@@ -28,8 +28,8 @@ public struct Members: Sendable {
         origin == me || lastReceivedMs[origin].map { now - $0 <= silenceMaxMs } ?? false
     }
 
-    /// The living member with the highest score for this group. When one dies its groups go to others,
-    /// and no other group moves.
+    /// The living member with the highest score for this group. When one dies its groups go to
+    /// others, and no other group moves.
     public func home(ofGroup group: UInt8, at now: Int64) -> Origin {
         var best = me
         for origin in lastReceivedMs.keys where isAlive(origin, at: now) {

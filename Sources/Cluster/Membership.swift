@@ -5,9 +5,9 @@ public struct Membership: Equatable, Sendable {
         public var origin: Origin
         /// `--node-id`, or a random one.
         public var nodeID: String
-        /// Where clients and other nodes find it, `host:port`.
+        /// The address at which clients and other nodes reach the member, `host:port`.
         public var address: String
-        /// Where its engine listens for the others.
+        /// The address at which the member's engine listens for the other engines.
         public var engineAddress: String
         /// The engine's name, which no other node ever had.
         public var engineName: String
@@ -24,14 +24,14 @@ public struct Membership: Equatable, Sendable {
         }
     }
 
-    /// An origin that was removed, and when. It is not given again before its last changes are read
-    /// everywhere.
+    /// The origin of a removed member, and the time of removal. The origin is not reused until
+    /// every node has read its last changes.
     public struct Former: Equatable, Sendable {
         public var origin: Origin
         public var sinceMs: Int64
     }
 
-    /// Grows with every change.
+    /// The document's version, which grows with every change.
     public var number: UInt64 = 0
     public var members: [Member] = []
     public var former: [Former] = []

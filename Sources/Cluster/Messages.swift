@@ -3,8 +3,8 @@ public import Keyspace
 /// The number of a node in its stamps, 1 to 255. A node with a new disk gets a new one.
 public typealias Origin = UInt8
 
-/// A place in the chain of changes that a node sends. A start begins a new epoch, and the positions
-/// in it count from 1.
+/// A position in the chain of changes that a node sends. Each start of the node begins a new epoch,
+/// whose positions count from 1.
 public struct Mark: Comparable, Hashable, Sendable {
     public var epoch: UInt32
     public var position: UInt64
@@ -27,9 +27,9 @@ public struct Entry: Equatable, Sendable {
     public var value: [UInt8]
     public var stamp: Stamp
     public var isTombstone: Bool
-    /// The value is a change of the version before it, and a member without that version ignores it.
-    /// So a host claims such a write only after all members have confirmed that they have it on
-    /// disk, or after it has written the whole record.
+    /// The value is a partial update of the previous version, and a member without that version
+    /// ignores it. So a host includes such a write in its claim (see `Replica`) only after all
+    /// members have confirmed that they have it on disk, or after it has written the whole record.
     public var isSplice = false
 
     /// The approximate size in a message, in bytes.
@@ -57,8 +57,8 @@ public struct Start: Equatable, Sendable {
     }
 }
 
-/// A piece of a node's chain of changes. The same pieces travel as live messages, which may be
-/// lost, and are stored in the stream `E`. One without entries is a heartbeat.
+/// A run of consecutive changes from a node's chain. Batches are sent as live messages, which may
+/// be lost, and are also stored in the stream `E`. A batch without entries is a heartbeat.
 public struct Batch: Equatable, Sendable {
     public var origin: Origin
     public var epoch: UInt32
@@ -73,7 +73,8 @@ public struct Batch: Equatable, Sendable {
     public var complete: Stamp
     /// The epochs of the other members that this node follows.
     public var following: [Origin: UInt32]
-    /// How far `E` has the chain, and at which sequence. A reader with a gap begins there.
+    /// How much of the chain the stream `E` has stored, and at which sequence. A reader with a gap
+    /// begins there.
     public var stored: Mark
     public var storedSequence: UInt64
     /// The origin is gone for good. Another member wrote this batch on its behalf, so that all
@@ -88,7 +89,7 @@ public struct Batch: Equatable, Sendable {
 /// each in its state when read.
 public struct CopyHead: Equatable, Sendable {
     public var complete: Stamp
-    /// Tombstones up to here are gone.
+    /// Tombstones up to this stamp have been dropped.
     public var horizon: Stamp
     /// How far the sender has followed each member, itself included.
     public var cursors: [Origin: Cursor]
@@ -100,7 +101,7 @@ public struct CopyHead: Equatable, Sendable {
     }
 }
 
-/// How far a node has followed another.
+/// A node's read position in another node's chain of changes.
 public struct Cursor: Equatable, Sendable {
     public var mark = Mark(0, 0)
     /// Entries up to here may be on disk. `begun` is journaled before the entries, and `mark` after
@@ -138,13 +139,15 @@ public protocol Records {
     mutating func keep(_ cursor: Cursor, of origin: Origin)
     /// The cursor of a member that is gone for good is no longer needed.
     mutating func dropCursor(of origin: Origin)
-    /// Records that the first copy is complete, and with it every write up to this stamp.
+    /// Records that the first full copy is complete. It covers every write up to this stamp.
     mutating func keepJoined(complete: Stamp)
-    /// `E` has this node's chain up to here.
+    /// Records that the stream `E` has stored this node's chain up to this mark.
     mutating func keepStored(_ mark: Mark, sequence: UInt64)
-    /// Whether records have to be written into this node's chain again before it follows anyone.
+    /// Records whether a relay is due. This node must then write records into its chain again
+    /// before it reports following a member.
     mutating func keepRelay(_ isOwed: Bool)
-    /// Every member has these tombstones; nobody can bring the records back.
+    /// Drops the tombstones up to a stamp. Every member has them, so the deleted records cannot
+    /// come back.
     mutating func dropTombstones(upTo stamp: Stamp)
 }
 
@@ -156,7 +159,7 @@ public enum Output: Sendable {
     case append(Batch, expecting: UInt64)
     /// Asks `E` for the chain of an origin.
     case read(Origin, after: UInt64)
-    /// Asks a member for all that it has: see `Replica.begin`.
+    /// Asks a member for a full copy of its records. See `Replica.begin`.
     case askCopy(of: Origin)
     /// The host writes all newer records and tombstones into this node's chain, in any order and in
     /// their current state. Then it calls `relayed`.

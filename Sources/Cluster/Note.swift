@@ -6,7 +6,7 @@ public enum Note: Equatable, Sendable {
     case ask(ticket: UInt64)
     /// The receiver may be the home once it has the members' chains up to these marks.
     case grant(ticket: UInt64, marks: [Origin: Mark])
-    /// The sender wants a receipt for its chain up to this mark.
+    /// The sender wants an acknowledgement of its chain up to this mark.
     case check(Mark)
     /// The sender has applied the receiver's chain up to this mark.
     case receipt(Mark)
@@ -24,7 +24,7 @@ public enum Note: Equatable, Sendable {
     case claimTurn(since: UInt64)
     /// The sender has the strong log on its disk up to here.
     case synced(sequence: UInt64)
-    /// These members found a new cluster, whose strong writes come after the stamp.
+    /// These members form a new cluster, whose strong writes come after the stamp.
     case regroup(Membership, after: Stamp)
     /// Does the receiver have these versions, or newer ones, on its disk? If not, it stays silent.
     case askVersions(id: UInt64, [Entry])
@@ -93,7 +93,7 @@ public enum Note: Equatable, Sendable {
         return packer.bytes
     }
 
-    /// nil: these bytes are no note that this version understands.
+    /// Decodes a note. nil: the bytes are not a note that this version understands.
     public static func unpack(_ bytes: [UInt8]) -> (sender: Origin, note: Note)? {
         var from = Unpacker(bytes)
         guard from.take(UInt8.self) == Batch.format else { return nil }

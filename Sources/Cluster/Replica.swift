@@ -2,10 +2,10 @@ public import Keyspace
 
 /// Keeps the eventual tables of one node equal to those of all others.
 ///
-/// A node commits a write on its own disk, answers, and sends it to the others: at once in a live
-/// message, which may be lost, and a little later in the stream `E`, which is read where a message
-/// is missing. Both carry pieces of one chain of changes, numbered by their origin, so a gap shows.
-/// Records are merged by stamp: any order will do, and any number of times.
+/// A node commits a write on its own disk and replies. It then sends the write to the others twice:
+/// at once in a live message, which may be lost, and a little later in the stream `E`. A node that
+/// misses a live message reads `E`. Both carry the same chain of changes, which its origin numbers,
+/// so a node can detect a gap. Records are merged by stamp, so order and duplicates do not matter.
 ///
 /// Stamps track how far replication has come. A member's *claim* covers its own writes. Once this
 /// node has each member's writes on disk up to that member's claim, it is *complete* up to the
@@ -14,7 +14,7 @@ public import Keyspace
 public struct Replica: Sendable {
     /// What a node finds on its disk when it starts.
     public struct Recovered: Sendable {
-        /// Own changes that `E` may not have, oldest first.
+        /// Local changes that the stream `E` may not have, oldest first.
         public var unstored: [Entry] = []
         /// This node's last own change on disk.
         public var last = Mark(0, 0)
@@ -26,12 +26,12 @@ public struct Replica: Sendable {
         /// The stamp up to which the first copy was complete.
         public var copied = Stamp(rawValue: 0)
         public var horizon = Stamp(rawValue: 0)
-        /// The disk is new, so everything begins with a copy.
+        /// The disk is new, so the node must first get a full copy.
         public var isNew = false
         /// A relay or a copy was begun but never finished.
         public var owesRelay = false
-        /// The host reads own changes that `E` may lack from the disk and writes them again: `unstored`
-        /// has none of them.
+        /// The host will read local changes that `E` may lack from the disk, and write them again.
+        /// They are not in `unstored`.
         public var repeats = false
 
         public init() {}
@@ -50,8 +50,8 @@ public struct Replica: Sendable {
         /// The member was removed. It is forgotten once its last changes are read.
         private(set) var isLeaving = false
 
-        /// Its whole chain is read again. This node has skipped late batches of earlier epochs,
-        /// because the member was to repeat them.
+        /// Marks the member as removed, and reads its whole chain again. This node has skipped late
+        /// batches of earlier epochs, because it expected the member to resend them.
         mutating func leave() {
             isLeaving = true
             needsCopy = false
@@ -65,11 +65,12 @@ public struct Replica: Sendable {
     public struct SyncPoint: Equatable, Sendable {
         public var claim = Stamp(rawValue: 0)
         public var complete = Stamp(rawValue: 0)
-        /// Stamps up to here may be given once the sync is done, and never again after a crash.
+        /// Stamps up to this one may be issued once the sync is done. After a crash they are never
+        /// issued again.
         public var reserved = Stamp(rawValue: 0)
-        /// Whether own writes can be claimed at the moment.
+        /// Whether the sync may advance this node's claim.
         private var mayClaim = false
-        /// Up to here the others' changes are covered by the sync; nil: not known.
+        /// The sync covers the other members' changes up to this stamp; nil: not known.
         private var others: Stamp?
 
         public init() {}
@@ -89,7 +90,8 @@ public struct Replica: Sendable {
         /// Writes from outside the chains are covered only up to this stamp. Called before `reach`.
         public mutating func limit(to stamp: Stamp) { others = others.map { min($0, stamp) } }
 
-        /// Every own write up to this stamp is covered by the sync, and later ones have greater stamps.
+        /// Notes that the sync covers every local write up to `clock`. Later writes have greater
+        /// stamps.
         public mutating func reach(_ clock: Stamp) {
             guard mayClaim else { return }
             claim = max(claim, clock)
@@ -119,7 +121,7 @@ public struct Replica: Sendable {
     /// All writes that `safe.claim` covers are at or before this position.
     private var claimAt: UInt64 = 0
 
-    /// Own changes that `E` does not have, from position `outboxStart + 1` on.
+    /// Local changes that the stream `E` does not have, from position `outboxStart + 1` on.
     public private(set) var outbox: [Entry]
     /// The size of the outbox in bytes.
     public private(set) var outboxBytes = 0
@@ -129,7 +131,7 @@ public struct Replica: Sendable {
 
     public private(set) var stored: Mark
     private var storedSequence: UInt64
-    /// The last sequence that was read or written: what an append expects.
+    /// The last sequence that was read or written. The next append expects it.
     private var lastSequence: UInt64
     /// The batch on its way to `E`. It is resent unchanged until the outcome is known.
     private var inFlight: Batch?
@@ -152,7 +154,7 @@ public struct Replica: Sendable {
     /// do not change during a relay.
     private var following: [Origin: UInt32] = [:]
     private var followingAt: UInt64 = 0
-    /// Own changes from before this start are still being read from the disk.
+    /// Local changes from before this start are still being read from the disk.
     public private(set) var isRepeating: Bool
 
     /// The copy being received, and whether it names an epoch that is new to this node.
@@ -166,8 +168,8 @@ public struct Replica: Sendable {
     /// A new node accepts no changes and no writes until it has its first copy.
     public private(set) var isNew: Bool
     public private(set) var horizon = Stamp(rawValue: 0)
-    /// A relay brings old tombstones that a complete member may lack. So a stamp becomes the horizon
-    /// only when all members have also passed the claims that followed those relays.
+    /// A relay brings old tombstones that a complete member may lack. So a stamp becomes the
+    /// horizon only when all members have also passed the claims that followed those relays.
     private var nextHorizon: (stamp: Stamp, newestClaim: Stamp)?
 
     private var last: UInt64 { outboxStart + UInt64(outbox.count) }
@@ -182,8 +184,9 @@ public struct Replica: Sendable {
         return marks
     }
 
-    /// Whether this node has the writes of a stamp's origin, up to that stamp. `mark` is a later place in
-    /// the origin's chain, if one is known. Nothing more will come from an origin that is no member.
+    /// Whether this node has the writes of a stamp's origin, up to that stamp. `mark` is a later
+    /// position in the origin's chain, if one is known. True for an origin that is not a member,
+    /// because it sends nothing more.
     public func has(_ stamp: Stamp, before mark: Mark?) -> Bool {
         guard let cursor = members[stamp.origin]?.cursor else { return true }
         return cursor.claim >= stamp || mark.map { cursor.mark >= $0 } ?? false
@@ -255,7 +258,7 @@ public struct Replica: Sendable {
         records.commit(entry)
     }
 
-    /// The host has written all own changes from before this start again.
+    /// Call once the host has rewritten all local changes from before this start.
     public mutating func repeated() { isRepeating = false }
 
     // MARK: Relays
@@ -288,7 +291,8 @@ public struct Replica: Sendable {
 
     // MARK: Syncs
 
-    /// What a sync that begins now will make durable, once `reach` says how far own writes are covered.
+    /// Returns the stamps that a sync that begins now will make durable. The host completes them
+    /// with `reach`.
     public mutating func beginSync(at now: Int64) -> SyncPoint {
         let ahead = Stamp(
             milliseconds: max(now, clock.last.milliseconds) + Replica.reservedAheadMs, counter: 0,
@@ -464,7 +468,7 @@ public struct Replica: Sendable {
         guard let batch = inFlight else { return [] }
         switch result {
         case .stored(let sequence):
-            // A late answer to an append before this one says nothing new.
+            // Ignore a late reply to an earlier append.
             guard sequence > lastSequence else { return [] }
             wasStored(batch, sequence, &records)
             return []
@@ -513,13 +517,14 @@ public struct Replica: Sendable {
                 // The gaps of a removed member will never be filled, and it may not have recovered
                 // these entries.
                 for entry in batch.entries where entry.stamp > horizon {
-                    // A splice below the claim has arrived whole or applied, or was lost in a crash.
+                    // Skip a splice that the claim covers. It was already applied or sent whole, or
+                    // was lost in a crash.
                     if entry.isSplice, entry.stamp <= member.cursor.claim { continue }
                     clock.restore(entry.stamp)
                     records.merge(entry)
                 }
             } else if !take(batch, &records) {
-                // `E` has the whole chain, so what is missing was trimmed.
+                // `E` gets the whole chain, so a gap means that the missing changes were trimmed.
                 members[origin]?.needsCopy = true
                 break
             }
@@ -568,7 +573,7 @@ public struct Replica: Sendable {
         }
     }
 
-    /// Takes a piece of a member's chain; false when something before it is missing.
+    /// Applies a batch of a member's chain. False: an earlier batch is missing.
     private mutating func take(_ batch: Batch, _ records: inout some Records) -> Bool {
         guard var member = members[batch.origin] else { return true }
         let reached = member.cursor.reached
@@ -659,7 +664,8 @@ public struct Replica: Sendable {
         if copying != nil { oweRelay(&records) }
         copying = (copy, isNewEpoch)
         for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
-            // Records are read after the head, so they may come from any later place of the epoch.
+            // Records are read after the header, so they may come from any later position in the
+            // epoch.
             begin(Mark(cursor.reached.epoch, .max), of: origin, &records)
         }
         return true
@@ -668,15 +674,16 @@ public struct Replica: Sendable {
     /// Merges some records of the copy, in any order. False: the copy is out of date and has ended.
     public mutating func take(copied entries: [Entry], _ records: inout some Records) -> Bool {
         guard let head = copying?.head else { return false }
-        // A member has restarted or gone since, so a late piece may hold a write that all others lost.
+        // A member has restarted or left since the copy began. A late chunk may hold a write that
+        // all other nodes have lost.
         for (member, cursor) in head.cursors where member != origin {
             if members[member] != nil, epoch(of: member) <= cursor.reached.epoch { continue }
             copying = nil
             oweRelay(&records)
             return false
         }
-        // The horizon may have moved since the copy began. Everything up to it is here already, or was
-        // deleted and its tombstone dropped.
+        // The horizon may have moved since the copy began. Everything up to it is here already, or
+        // was deleted and its tombstone dropped.
         for entry in entries where entry.stamp > horizon || flaw == .oldCopyMerged {
             clock.restore(entry.stamp)
             records.merge(entry)
@@ -691,7 +698,8 @@ public struct Replica: Sendable {
         var hasOtherEpoch = false
         for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
             guard let member = members[origin] else { continue }
-            // The member has restarted. The side with the older epoch may hold writes that it lost.
+            // Different epochs mean that the member has restarted. The node with the older epoch
+            // may hold writes that the member lost.
             let epoch = member.cursor.mark.epoch
             if epoch > 0, epoch != cursor.mark.epoch { hasOtherEpoch = true }
             guard cursor.mark > member.cursor.mark, !member.isLeaving else { continue }
@@ -728,7 +736,8 @@ public struct Replica: Sendable {
         if member != origin, members[member] == nil { members[member] = Member() }
     }
 
-    /// A member is gone for good: its last changes are read from `E`, then it counts no more.
+    /// Removes a member that is gone for good. Its last changes are still read from `E`, and then
+    /// it is forgotten.
     public mutating func forget(_ member: Origin, _ records: inout some Records) {
         guard let cursor = members[member]?.cursor else { return }
         records.keep(cursor, of: member)

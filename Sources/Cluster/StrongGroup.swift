@@ -1,7 +1,7 @@
 /// A proposed change to a group of a strong table: the records that result from a few operations.
 /// It commits if it is stored as the next message of the group's subject in `S`.
 public struct Proposal: Equatable, Sendable {
-    /// Which node proposed it, in which epoch, and its number there.
+    /// The proposing node, its epoch, and the proposal's number in that epoch.
     public var id: ID
     public var entries: [Entry]
 
@@ -12,7 +12,7 @@ public struct Proposal: Equatable, Sendable {
     }
 }
 
-/// All records of a group after a message, for a node that finds the messages trimmed.
+/// All records of a group as of one message. For a node whose missing messages were trimmed.
 public struct GroupCopy: Sendable {
     public var sequence: UInt64
     public var entries: [Entry]
@@ -27,7 +27,7 @@ public struct GroupCopy: Sendable {
 public protocol GroupRecords {
     /// The sequence number of the last applied message.
     var sequence: UInt64 { get }
-    /// Carries out a message: its records and its sequence are one record of the journal.
+    /// Applies a message. Its records and its sequence are journaled as one record.
     mutating func apply(_ proposal: Proposal, sequence: UInt64)
     mutating func replace(with copy: GroupCopy)
 }
@@ -37,15 +37,15 @@ public protocol GroupRecords {
 ///
 /// Operations are decided on this node's own state, and the result is appended with the sequence of
 /// that state. If it is refused, another node was first: its message is read and applied, and the
-/// operations are decided again. So it does not matter for safety which node decides. One proposal is
-/// in flight; what arrives meanwhile goes into the next.
+/// operations are decided again. So it does not matter for safety which node decides. One proposal
+/// is in flight; what arrives meanwhile goes into the next.
 ///
-/// A read is an operation without a result to store. It is decided after it arrived, and answered once
-/// its proposal is stored, so it sees every write that was acknowledged before it began.
+/// A read is an operation without a result to store. It is decided after it arrived, and answered
+/// once its proposal is stored, so it sees every write that was acknowledged before it began.
 public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     public enum Outcome: Sendable {
         case answered(Answer)
-        /// The operation may have taken effect: the messages that would say so are gone.
+        /// The operation may have taken effect. The messages that would show it were trimmed.
         case unknown
     }
 
@@ -84,7 +84,8 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     public static var operationsMax: Int { 1024 }
     static var replyWaitMs: Int64 { 1000 }
     static var handoverWaitMs: Int64 { 20 }
-    /// Repeating a larger proposal that often would fill the connection.
+    /// Only proposals up to this size are repeated sooner during a handover. Larger ones would fill
+    /// the connection.
     static var handoverBytesMax: Int { 64 << 10 }
 
     private let origin: Origin
@@ -110,8 +111,8 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         waiting.append(Waiting(ticket: ticket, operation: operation))
     }
 
-    /// An engine is about to stop. If it leads, it drops appends without a reply while it hands over,
-    /// so for a second they are repeated sooner.
+    /// Call when an engine is about to stop. A leader drops appends without a reply while it hands
+    /// over, so appends are repeated sooner for the next second.
     public mutating func expectHandover(at now: Int64) {
         handoverUntilMs = now + Self.replyWaitMs
         appendDueMs = min(appendDueMs, now + Self.handoverWaitMs)
@@ -152,7 +153,8 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
             }
         }
         if let inFlight, now >= appendDueMs {
-            // The same proposal with the same expectation can be stored only once.
+            // Repeating is safe: with the same expected sequence, a proposal can be stored only
+            // once.
             let isUrgent =
                 now < handoverUntilMs
                 && inFlight.proposal.entries.reduce(0) { $0 + $1.size } <= Self.handoverBytesMax
@@ -168,7 +170,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     ) -> [Output] {
         switch result {
         case .stored(let sequence):
-            // A late answer to an earlier proposal says nothing new.
+            // Ignore a late reply to an earlier proposal.
             guard let inFlight, sequence > inFlight.expected else { return [] }
             return take(inFlight.proposal, sequence, after: inFlight.expected, &records)
         case .refused(let last):
@@ -180,8 +182,9 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         return []
     }
 
-    /// A message of the subject, live or from a read. Live ones may be missing. `previous` is the sequence that
-    /// its append expected, so a gap shows although sequences have holes.
+    /// Handles a message of the subject, live or from a read. Live messages may be lost. `previous`
+    /// is the sequence that its append expected. It reveals a gap, although sequences are not
+    /// consecutive.
     public mutating func take(
         _ proposal: Proposal, _ sequence: UInt64, after previous: UInt64,
         _ records: inout some GroupRecords
@@ -196,8 +199,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         needsCopy = false
         guard let inFlight else { return [] }
         guard inFlight.proposal.id == proposal.id, flaw != .ownMessageNotKnown else {
-            // This message took the place that our proposal expected, so ours can no longer be
-            // stored.
+            // Another proposal was stored first, so ours can no longer be stored.
             decideAgain()
             return []
         }
@@ -207,8 +209,8 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         }
     }
 
-    /// The messages after our last one, from a read; the first may come later than that if the subject
-    /// was trimmed.
+    /// Handles the messages that a read returned. If the subject was trimmed, there may be a gap
+    /// before the first one.
     public mutating func read(
         _ messages: [(sequence: UInt64, previous: UInt64, proposal: Proposal)],
         _ records: inout some GroupRecords
@@ -231,7 +233,8 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         readDueMs = 0
         guard let inFlight else { return [] }
         self.inFlight = nil
-        // Somebody's proposal took the place that ours expected, and perhaps it was ours.
+        // The copy includes the next proposal after the sequence that ours expected. That proposal
+        // may have been ours.
         return inFlight.operations.map { .answer(ticket: $0.ticket, .unknown) }
     }
 

@@ -4,7 +4,7 @@
 /// losing node announces the sequence at which it began to wait, and the node that has waited
 /// longest goes first. Safety does not depend on this.
 public struct Turns: Sendable {
-    /// How long a node can hold up the others, for example because it has died.
+    /// How long a waiting node can delay the others, for example because it has died.
     public static let claimMs: Int64 = 100
 
     private var claims: [Origin: (since: UInt64, endMs: Int64)] = [:]
@@ -13,7 +13,7 @@ public struct Turns: Sendable {
     public init() {}
 
     public mutating func claimed(by origin: Origin, since: UInt64, at now: Int64) {
-        // A claim can arrive after the append that it was made for.
+        // Ignore a late announcement: the node may already have made the append that it waited for.
         if since >= lastAppended[origin] ?? 0 { claims[origin] = (since, now + Self.claimMs) }
     }
 

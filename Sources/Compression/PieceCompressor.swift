@@ -3,11 +3,11 @@ internal import CZstd
 internal import Glibc
 import Invariant
 
-/// What a compressed reply carries from one piece to the next.
+/// The state that a compressed reply keeps between its pieces.
 public final class CodedReply {
     public let coding: ContentCoding
     fileprivate var hasBegun = false
-    /// gzip ends with the checksum and the length of all that was compressed.
+    /// gzip's trailer holds the checksum and the length of all uncompressed data.
     fileprivate var checksum: UInt = 0
     fileprivate var count: UInt32 = 0
 

@@ -12,7 +12,7 @@ public struct ClusterKeys: Sendable {
     public let routePassword: String
     /// The password of this node's ``EngineLink``.
     public let accountPassword: String
-    /// For the engine's own administration.
+    /// The password of the engine's system account.
     public let systemPassword: String
     private let sealing: [UInt8]
     private let authority: [UInt8]
@@ -25,7 +25,7 @@ public struct ClusterKeys: Sendable {
     private static let authorityStartS: Int64 = 1_577_836_800
     private static let certificateDays = 36_500
 
-    /// Takes a tenth of a second and 32 MB for that time, so it is done once, at start.
+    /// Derives the keys. This takes 0.1 s and 32 MB, so it is done once, at startup.
     public init(secret: String) {
         let main = Self.stretch(Array(secret.utf8))
         func key(_ use: String) -> [UInt8] { Self.derive(from: main, for: use) }
@@ -80,7 +80,8 @@ public struct ClusterKeys: Sendable {
         return sealed + (text ?? []) + tag
     }
 
-    /// nil: sealed with another secret, for another purpose, or changed on its way.
+    /// Decrypts a message. nil: it was encrypted with another secret or for another purpose, or was
+    /// modified.
     public func open(_ sealed: [UInt8], for purpose: String) -> [UInt8]? {
         guard sealed.count >= Self.nonceBytes + Self.tagBytes else { return nil }
         var tag = Array(sealed.suffix(Self.tagBytes))
@@ -95,7 +96,7 @@ public struct ClusterKeys: Sendable {
         let context = unsafe EVP_CIPHER_CTX_new()
         defer { unsafe EVP_CIPHER_CTX_free(context) }
         let further = Array(purpose.utf8)
-        // Both may be empty, and an empty array has no address.
+        // Add one byte, because the input may be empty and an empty array has no address.
         var output = [UInt8](repeating: 0, count: input.count + 1)
         var count: Int32 = 0
         var last: Int32 = 0

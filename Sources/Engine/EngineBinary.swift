@@ -11,8 +11,9 @@ public struct EngineBinary: Equatable, Sendable {
     static let oldest = [2, 15, 1]
     static let name = "nats-server"
 
-    /// Looks for the engine at the path given (`--engine`), or else beside this executable, in the node's `--dir`,
-    /// and in PATH. Refuses one that is too old, and says how to get one if there is none.
+    /// Looks for the engine at the path given (`--engine`), or else beside this executable, in the
+    /// node's `--dir`, and in PATH. Refuses one that is too old, and says how to get one if there
+    /// is none.
     public static func find(
         _ given: String?, directory: String
     ) throws(EngineFailure) -> EngineBinary {
@@ -40,7 +41,7 @@ public struct EngineBinary: Equatable, Sendable {
 
     private init(at path: String, _ remedy: String) throws(EngineFailure) {
         let said = Self.output(of: path, ["--version"])
-        // nats-server: v2.15.1
+        // The output looks like `nats-server: v2.15.1`.
         let version = said.split(separator: "v").last.map {
             String($0.prefix { $0.isNumber || $0 == "." })
         }

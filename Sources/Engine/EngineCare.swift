@@ -7,7 +7,7 @@ struct EngineCare {
     enum Verdict: Equatable {
         case leave
         case stop
-        /// Delete its data, and start it under a new name.
+        /// Delete the engine's data, and start it under a new name.
         case renew
         /// Restart the engine with its data, because the others need it after all.
         case resume

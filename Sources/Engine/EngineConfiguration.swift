@@ -57,7 +57,8 @@ enum EngineConfiguration {
             """
     }
 
-    /// Without quotes a word may be a number with a unit, or a variable.
+    /// Quotes a value. The engine may read an unquoted word as a number with a unit, or as a
+    /// variable.
     private static func quoted(_ text: String) -> String {
         var quoted = "\""
         for character in text.unicodeScalars {

@@ -113,7 +113,7 @@ final class EngineDialogue {
         let bytes = try ask(
             "$JS.API.SERVER.REMOVE", "{\"peer\":\"\(nodeName)\"}", waitMs: Self.changeWaitMs)
         guard let answer = JetStreamAnswer.parse(bytes) else { throw Self.strange }
-        // A server that is not a member any more was removed before.
+        // `noSuchServer` counts as success: the server was already removed.
         guard answer.errorCode == 0 || answer.errorCode == JetStreamAnswer.noSuchServer else {
             throw EngineFailure("the engine does not remove \(nodeName): \(answer.reason)")
         }

@@ -7,19 +7,19 @@ public enum EngineEvent: Sendable {
     case disconnected(why: String)
     /// A live message. It was sent once and is stored nowhere.
     case message(subject: String, payload: [UInt8], replyTo: String?)
-    /// A message that was just stored in `S`, for those who subscribed to `r.<group>`. `subject` is where it
-    /// was appended: `s.<group>`.
+    /// A message that was just stored in `S`, for those who subscribed to `r.<group>`. `subject` is
+    /// where it was appended: `s.<group>`.
     case followed(subject: String, Stored)
     case appended(ticket: UInt64, Appended)
-    /// Messages of one subject after a sequence, in order. `isWhole`: there is nothing more at the moment. Read on
-    /// after the last one if not.
+    /// Messages of one subject after a sequence, in order. `isWhole`: there are no more at the
+    /// moment. Otherwise, read again after the last one.
     case read(ticket: UInt64, messages: [Stored], isWhole: Bool)
     case readFailed(ticket: UInt64, why: String)
     /// The answer to `provide` and `trim`; `failure` is nil once it is done.
     case done(ticket: UInt64, failure: String?)
 }
 
-/// A message as a stream has it.
+/// A message that is stored in a stream.
 public struct Stored: Equatable, Sendable {
     public var sequence: UInt64
     /// The sequence of the subject's previous message, as the append expected it; 0 for none.

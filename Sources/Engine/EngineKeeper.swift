@@ -12,7 +12,7 @@ public final class EngineKeeper {
         public var binary: EngineBinary
         /// The node's `--dir`.
         public var directory: String
-        /// The engine's name in its cluster, for ever. A node with a new disk needs a new one.
+        /// The engine's permanent name in its cluster. A node with a new disk needs a new name.
         public var nodeName: String
         public var clusterID: String
         public var keys: ClusterKeys
@@ -71,14 +71,14 @@ public final class EngineKeeper {
     /// members.
     private var formerNames: [String] = []
 
-    /// Where this node's ``EngineLink`` connects. It changes when the engine could not have its port and `tend` gave
-    /// it another.
+    /// Where this node's ``EngineLink`` connects. It changes when the engine could not have its
+    /// port and `tend` gave it another.
     public private(set) var address: EngineLink.Address
 
     public init(_ settings: Settings) {
         self.settings = settings
-        // An engine that was recreated keeps its new name, with the former ones in the lines below
-        // it.
+        // A recreated engine keeps its new name. The file has that name in its first line, and the
+        // former names after it.
         let lines = FileBytes.read(settings.directory + "/engine/names") ?? []
         var names = String(decoding: lines, as: UTF8.self).split(separator: "\n").map(String.init)
         if !names.isEmpty {
@@ -142,7 +142,8 @@ public final class EngineKeeper {
         try write(Array("\(id)\n".utf8), to: "engine.pid")
     }
 
-    /// One processor is enough for thousands of messages a second, and leaves the others to the shards.
+    /// One processor is enough for thousands of messages a second, and leaves the others to the
+    /// shards.
     private var processors: Int { machine_allowed_cpus() >= 8 ? 2 : 1 }
 
     /// Shuts the engine down gracefully, so that it hands over its leaderships, and waits for it to
@@ -160,7 +161,7 @@ public final class EngineKeeper {
         _ = unsafe unlink(folder + "/engine.pid")
     }
 
-    /// Asks a process to end, waits, and at last kills it.
+    /// Asks a process to end, waits, and finally kills it.
     private func end(_ id: Int32, isOver: () -> Bool) {
         kill(id, SIGTERM)
         for _ in 0..<(Self.stopWaitMs / 10) {
@@ -170,7 +171,7 @@ public final class EngineKeeper {
         kill(id, SIGKILL)
     }
 
-    /// An engine of a node that was killed may still be ending, and holds the port and the files.
+    /// Ends an engine left over from a killed node. It may still hold the port and the files.
     private func endLeftover() {
         guard let text = FileBytes.read(folder + "/engine.pid"),
             let id = Int32(String(decoding: text.prefix { $0 != 10 }, as: UTF8.self)), id > 1,
@@ -238,7 +239,8 @@ public final class EngineKeeper {
             formerNames.removeLast()
             writeNames()
         }
-        // If the last renewal has not helped, the data was not the cause.
+        // Do not recreate the engine twice in a row. If that did not help, the data was not the
+        // cause.
         switch care.judge(health, areOthersHealthy: areOthersHealthy && hasOneName, at: nowMs) {
         case .leave: return nil
         case .stop:
@@ -279,7 +281,8 @@ public final class EngineKeeper {
         kill(child, SIGHUP)
     }
 
-    /// Asks the engine on loopback, which takes a millisecond, and at most a third of a second.
+    /// Asks the engine for its health over loopback. This usually takes a millisecond, and at most
+    /// a third of a second.
     public func health() -> Health {
         var health = Health()
         guard isRunning else {
@@ -329,7 +332,7 @@ public final class EngineKeeper {
     public func wipe(newName: String? = nil) {
         guard !isRunning else { return }
         guard let newName else { return FileBytes.removeAll(below: folder) }
-        // The name comes first: after a power cut the engine must not vote under the old one.
+        // Save the new name first. After a power cut, the engine must not vote under the old one.
         formerNames.append(nodeName)
         settings.nodeName = newName
         makeFolders()
@@ -340,7 +343,7 @@ public final class EngineKeeper {
         FileBytes.removeAll(below: folder + "/streams")
     }
 
-    /// False: the names may not be on the disk.
+    /// Saves the engine's current and former names. False: they may not be on the disk.
     @discardableResult
     private func writeNames() -> Bool {
         let lines = ([nodeName] + formerNames).joined(separator: "\n")

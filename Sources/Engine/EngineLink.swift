@@ -61,7 +61,8 @@ public final class EngineLink {
     /// The pause while another append to the subject is in flight, which takes one round trip among
     /// the engines.
     private static let contentionPauseMs: UInt64 = 2
-    /// The first pause before another attempt to connect, and the longest: each is twice the one before.
+    /// The first pause before another attempt to connect, and the longest: each is twice the one
+    /// before.
     private static let reconnectMsMin: UInt64 = 10
     private static let reconnectMsMax: UInt64 = 2_000
     private static let connectWaitMs: UInt64 = 3_000
@@ -144,7 +145,8 @@ public final class EngineLink {
             prefix + subject, replyTo: replyTo.map { prefix + $0 }, payload, to: &socket!.output)
     }
 
-    /// A subject of this link alone: what is published there arrives as a `message`.
+    /// Returns a new subject that only this link receives. Messages to it arrive as `message`
+    /// events.
     public func newInbox() -> String {
         number += 1
         return "\(inbox).u\(number)"
@@ -152,8 +154,8 @@ public final class EngineLink {
 
     // MARK: Streams
 
-    /// Appends to a stream's subject if the last sequence of that subject is the expected one, 0 for none.
-    /// `appended` is the answer.
+    /// Appends to a stream's subject if the last sequence of that subject is the expected one, 0
+    /// for none. `appended` is the answer.
     public func append(_ subject: String, _ payload: [UInt8], expecting: UInt64, ticket: UInt64) {
         let reply = expect(.append(ticket: ticket), within: Self.replyWaitMs, bytes: payload.count)
         guard let reply else { return }
@@ -180,8 +182,8 @@ public final class EngineLink {
         carryOn(Provision(replicas: replicas, mayBeFewer: isShared, prefix: prefix), ticket)
     }
 
-    /// Cuts off the beginning of `E` if it has more than half a gigabyte. One member does this, every minute or so.
-    /// `done` is the answer.
+    /// Trims the oldest messages of `E` if it exceeds half a gigabyte. One member does this about
+    /// once a minute. `done` is the answer.
     public func tidy(ticket: UInt64) { tidy(bytesMax: Self.chainsBytesMax, ticket: ticket) }
 
     func tidy(bytesMax: UInt64, ticket: UInt64) {
@@ -193,10 +195,11 @@ public final class EngineLink {
         ask(name, body, .errand(ticket: ticket, errand), within: Self.provideWaitMs)
     }
 
-    /// Removes the messages of a subject before one of its sequences. That message and all later ones stay: the last
-    /// one holds the sequence that the next append expects. `done` is the answer.
+    /// Removes the messages of a subject before one of its sequences. That message and all later
+    /// ones stay: the last one holds the sequence that the next append expects. `done` is the
+    /// answer.
     public func trim(_ subject: String, before sequence: UInt64, ticket: UInt64) {
-        // 0 would stand for everything.
+        // There is nothing to trim, and the engine would read 0 as "remove everything".
         guard sequence > 1 else {
             events.append(.done(ticket: ticket, failure: nil))
             return
@@ -222,7 +225,7 @@ public final class EngineLink {
     /// Registers a request and returns its reply subject. If the request cannot be sent, fails it
     /// and returns nil.
     private func expect(_ request: Request, within waitMs: UInt64, bytes: Int) -> String? {
-        // The last `wait` may be long ago.
+        // Read the clock again, because the last `wait` may have been long ago.
         nowMs = Clock.monotonicMs()
         guard isConnected, socket!.outputBytes + bytes <= Self.outputBytesMax else {
             fail(request, sentMs: nowMs, why: "there is no connection to the engine")
@@ -253,8 +256,8 @@ public final class EngineLink {
 
     // MARK: Waiting
 
-    /// Waits until something happened, the time is up, or `alsoReadable` (an eventfd of the caller, -1 for none) is
-    /// readable.
+    /// Waits until something happened, the time is up, or `alsoReadable` (an eventfd of the caller,
+    /// -1 for none) is readable.
     public func wait(timeoutMs: Int, alsoReadable: Int32) -> [EngineEvent] {
         nowMs = Clock.monotonicMs()
         let endMs = nowMs + UInt64(max(0, timeoutMs))
@@ -280,7 +283,7 @@ public final class EngineLink {
         return due
     }
 
-    /// True if the caller's descriptor is readable.
+    /// Blocks until there is I/O or the deadline passes. True: the caller's descriptor is readable.
     private func sleep(until dueMs: UInt64, _ alsoReadable: Int32) -> Bool {
         let other = pollfd(fd: alsoReadable, events: Int16(POLLIN), revents: 0)
         var own = pollfd(fd: -1, events: 0, revents: 0)
@@ -496,7 +499,7 @@ public final class EngineLink {
             }
             return
         }
-        // A message of a stream is an answer, too: its sequence is what was asked for.
+        // The reply may be a stored message. Then the caller wants only its sequence.
         let stored = socket!.look {
             NATSHeaders.number("Nats-Sequence", in: $0, message.headers)
         }

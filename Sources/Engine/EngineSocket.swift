@@ -14,7 +14,7 @@ internal import Machine
     let fd: Int32
     private(set) var isConnected = false
     private(set) var input: [UInt8] = []
-    /// Bytes before this one are used up.
+    /// The bytes before this index have been consumed.
     private var inputStart = 0
     var output: [UInt8] = []
     private var outputStart = 0
@@ -51,7 +51,7 @@ internal import Machine
         return progress == .goesOn ? send() : progress
     }
 
-    /// Everything is encrypted from here on. False: there is no memory for it.
+    /// Starts TLS on the connection. False: there is no memory for it.
     func secure(host: String) -> Bool {
         tls = EngineTLS(fd, host: host)
         return tls != nil
@@ -97,7 +97,7 @@ internal import Machine
 
     private func forgetOutput() {
         outputStart = 0
-        // Memory that one large message needed is not kept for ever.
+        // Free the buffer if a large message has made it grow.
         output.removeAll(keepingCapacity: output.capacity <= 1 << 20)
     }
 

@@ -1,19 +1,20 @@
 internal import COpenSSL
 internal import Glibc
 
-/// TLS over the socket of a link whose engine is on another machine. The server's certificate has to name the host that
-/// we connect to, and an authority that this machine trusts has to have signed it.
+/// TLS over the socket of a link whose engine is on another machine. The server's certificate has
+/// to name the host that we connect to, and an authority that this machine trusts has to have
+/// signed it.
 @safe final class EngineTLS {
     enum Outcome {
         case moved(Int)
-        /// The socket has to be readable first, or writable.
+        /// The call must wait until the socket is readable (`toRead`) or writable.
         case waits(toRead: Bool)
         case closed(why: String)
     }
 
     private let handle: OpaquePointer
 
-    /// The socket stays the caller's.
+    /// The caller keeps ownership of the socket.
     init?(_ socket: Int32, host: String) {
         ERR_clear_error()
         guard let context = unsafe SSL_CTX_new(TLS_client_method()) else { return nil }

@@ -23,10 +23,10 @@ enum StreamName {
     static func full(_ name: String, _ prefix: String) -> String { "\(prefix.dropLast())_\(name)" }
 }
 
-/// Makes the two streams, or changes how many copies they have.
+/// Creates the two streams, or changes their replica count.
 ///
-/// The engine never trims them by itself. Once the last message of a subject were gone, the next append would be
-/// refused for good, because it expects a sequence that the engine has forgotten.
+/// The engine never trims the streams by itself. If a subject lost its last message, every later
+/// append would be refused, because it expects a sequence that the engine has forgotten.
 struct Provision: Errand {
     private enum Step { case look, create, change }
 
@@ -53,7 +53,8 @@ struct Provision: Errand {
 
     private var configuration: String {
         let word = names[0].lowercased()
-        // All nodes follow `S` live; the changes in `E` went to them before they were stored.
+        // Only `S` is republished live. The changes in `E` are already sent live before they are
+        // stored.
         let republish =
             names[0] == "S"
             ? #","republish":{"src":"\#(prefix)s.*","dest":"\#(prefix)r.{{wildcard(1)}}"}"# : ""
@@ -120,7 +121,8 @@ struct Tidying: Errand {
                 + (state.lastSequence - min(state.lastSequence, state.firstSequence)) / 4
             step = .last
         case .last:
-            // The last message of a subject holds its sequence, however old it is.
+            // Keep the last message of a subject, however old it is: it holds the subject's
+            // sequence.
             cut = min(from, answer.sequence ?? 0)
             if cut > 1 { step = .trim } else { subjects.removeFirst() }
         case .trim:

@@ -150,8 +150,8 @@ enum Callbacks {
         return 0
     }
 
-    /// A reply that is complete before its request ends the stream: the client need not send the
-    /// rest (RFC 9113, 8.1).
+    /// If a reply completes before its request does, reset the stream, so that the client stops
+    /// sending (RFC 9113, 8.1).
     private static let frameSent: nghttp2_on_frame_send_callback = { handle, frame, _ in
         guard let frame = unsafe frame else { return 0 }
         let head = unsafe frame.pointee.hd

@@ -80,7 +80,7 @@ struct ReplyReader {
         return 0
     }
 
-    /// `count` bytes of the payload were taken.
+    /// Consumes `count` bytes of the payload.
     mutating func took(_ count: Int) {
         switch place {
         case .length(let left):

@@ -36,8 +36,8 @@ struct RequestText {
     mutating func take(
         _ name: UnsafeBufferPointer<UInt8>, _ value: UnsafeBufferPointer<UInt8>, most: Int
     ) {
-        // The HTTP parser has a limit of its own. It needs the bytes up to there to refuse the
-        // head.
+        // Keep the fields up to the limit, so that the HTTP parser sees an oversized head and
+        // refuses it.
         guard !isTooLong else { return }
         isTooLong = count > most
         if unsafe name.first == 0x3A {

@@ -11,7 +11,7 @@ import Invariant
 /// It is used like a socket driver: `receive` takes bytes, `next` returns events, and `write`
 /// produces the connection's output. Each stream has at most one `send` in flight.
 ///
-/// A handle: copies mean the same session. One thread at a time may use it.
+/// This struct is a handle: its copies refer to the same session. One thread at a time may use it.
 @safe public struct HTTP2Session {
     let state: UnsafeMutablePointer<SessionState>
 
@@ -87,7 +87,7 @@ import Invariant
         return nil
     }
 
-    /// What happened to streams, in order.
+    /// The next stream event, in order.
     public func next() -> HTTP2Event? { unsafe SessionState.next(state) }
 
     // MARK: Out
@@ -145,7 +145,7 @@ import Invariant
     /// Streams whose request has arrived.
     public var streamCount: Int { unsafe state.pointee.streamCount }
 
-    /// The head of a request has begun. Until its end nothing else can arrive.
+    /// Whether a request head is partly received. No other frame may arrive until it ends.
     public var isWithinHead: Bool { unsafe state.pointee.unfinishedCount > 0 }
 
     /// Call this when the connection is lost. `.gone` follows for each open stream. Undelivered
@@ -166,7 +166,7 @@ import Invariant
     }
 }
 
-/// What happened to one stream of a connection.
+/// An event on one stream of a connection.
 @safe public enum HTTP2Event {
     /// Text of an HTTP/1.1 request, or bytes of its body. In a stream's first event, `line` is not
     /// set yet. The bytes are valid until the next call of `next`.
@@ -175,7 +175,7 @@ import Invariant
     case ended(HTTP2Stream)
     /// The stream's `send` has completed.
     case sent(HTTP2Stream)
-    /// The stream is complete, or was given up by the client: close it.
+    /// The stream has completed, or the client cancelled it. The owner must close it.
     case gone(HTTP2Stream)
     /// The stream's `close` has completed. Its handle is no longer valid.
     case closed(line: UInt32)

@@ -38,14 +38,14 @@ internal import Glibc
     private var lastFlow = 0
 
     var text: [UInt8] = []
-    /// The request whose fields arrive now.
+    /// The request whose header fields are being received.
     var request = RequestText()
 
-    /// Made anew for each reply.
+    /// The current reply's head. It is rebuilt for each reply.
     var reply = ReplyHead()
     var lines: [nghttp2_nv] = unsafe []
 
-    /// A frame that did not fit.
+    /// The rest of a frame that did not fit into the output buffer.
     var frame: UnsafePointer<UInt8>?
     var unwritten = 0
 

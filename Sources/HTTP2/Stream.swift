@@ -36,7 +36,7 @@ import Invariant
         }
     }
 
-    /// Takes no more of the request: its bytes fill the stream's window, and then the client waits.
+    /// Pauses receiving. The client stops sending once the stream's flow-control window is full.
     public func pause() { unsafe state.pointee.isPaused = true }
 
     public func receive() {
@@ -205,9 +205,9 @@ import Invariant
     var isAnnounced = false
     /// nghttp2 has closed the stream.
     var isGone = false
-    /// The owner has closed it.
+    /// The owner has closed the stream.
     var isReleased = false
-    /// The last frame of the reply has left.
+    /// The last frame of the reply has been sent.
     var isComplete = false
     var isPaused = false
     /// nghttp2 has deferred the body until `resumeBody` is called.

@@ -1,6 +1,6 @@
 import Invariant
 
-/// What a credential may do. A user's own token has them all but `admin`.
+/// The permissions of a credential. A user's own token has all except `admin`.
 public struct Scopes: OptionSet, Sendable, BitwiseCopyable {
     public let rawValue: UInt8
 
@@ -33,10 +33,11 @@ public enum APIKey {
     public static let randomBytes = 32
     public static let textCount = 47
 
-    /// `ntl_` and 8 characters: enough to tell one's keys apart, 208 bits stay unknown.
+    /// `ntl_` and 8 characters. That is enough to tell a user's keys apart, and 208 bits stay
+    /// secret.
     public static let displayPrefixCount = 12
 
-    /// The key to show once, from 32 random bytes.
+    /// Builds a key from 32 random bytes. The user sees it only once.
     public static func make(random: RawSpan) -> [UInt8] {
         invariant(random.byteCount == randomBytes, "an API key is 32 random bytes")
         var text: [UInt8] = []

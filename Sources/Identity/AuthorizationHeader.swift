@@ -28,7 +28,7 @@ public enum AuthorizationHeader: Equatable, Sendable {
         return .bearer(start..<end)
     }
 
-    /// `bearer ` as a little-endian word, one byte up.
+    /// `bearer ` as a little-endian word, shifted left by one byte.
     private static let bearer: UInt64 = 0x2072_6572_6165_6200
 
     @inline(__always)

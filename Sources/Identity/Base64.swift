@@ -24,8 +24,8 @@ enum Base64 {
         }
     }
 
-    /// Writes what `text` at `range` decodes to from the start of `output`; the number of bytes,
-    /// or nil where the text is not canonical or `output` is too small.
+    /// Decodes `text` at `range` into the start of `output`. Returns the number of bytes, or nil if
+    /// the text is not canonical or `output` is too small.
     func decode(_ text: RawSpan, _ range: Range<Int>, into output: inout MutableRawSpan) -> Int? {
         let spare = range.count % 4
         let decoded = range.count / 4 * 3 + (spare == 0 ? 0 : spare - 1)

@@ -23,7 +23,7 @@ import Invariant
         var allowed: Bool
         /// The number of tokens available now.
         var remaining: UInt64
-        /// Until the bucket is full again.
+        /// The time until the bucket is full again.
         var resetNs: UInt64
         /// The time until the next token is available; zero if one is available now.
         var retryNs: UInt64

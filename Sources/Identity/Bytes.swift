@@ -29,7 +29,7 @@ extension RawSpan {
 }
 
 extension [UInt8] {
-    /// The Unicode scalars of UTF-8 text: what JSON Schema counts as its length.
+    /// The number of Unicode scalars in UTF-8 text. JSON Schema defines a string's length this way.
     var characterCount: Int { count(where: { $0 & 0xC0 != 0x80 }) }
 
     mutating func append(ascii text: StaticString) {

@@ -9,7 +9,7 @@ public struct Digest: Hashable, Sendable, BitwiseCopyable {
 
     init() { bytes = InlineArray(repeating: 0) }
 
-    /// The 32 bytes as they came from a store.
+    /// Wraps a stored digest, which must have 32 bytes.
     public init?(_ stored: RawSpan) {
         guard stored.byteCount == Self.byteCount else { return nil }
         self.init()

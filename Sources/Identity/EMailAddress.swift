@@ -8,7 +8,7 @@ public struct EMailAddress: Hashable, Sendable {
     public static let bytesMax = 254
     private static let nameBytesMax = 64
 
-    /// As it was written.
+    /// The address as the user wrote it.
     public let text: [UInt8]
     let folded: [UInt8]
 

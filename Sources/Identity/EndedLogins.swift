@@ -44,7 +44,7 @@ public struct EndedLogins: ~Copyable {
 
     // MARK: Ending
 
-    /// Ends a login. No token of it lives for longer than `lifetimeS`.
+    /// Revokes a login. `lifetimeS` is the longest lifetime of any of its tokens.
     public mutating func end(
         login: Identifier, of user: Identifier, nowS: UInt64, lifetimeS: UInt64 = Token.lifetimeMaxS
     ) -> End {

@@ -5,7 +5,7 @@ public struct TrustedProxies: Sendable {
 
     private let blocks: [AddressBlock]
 
-    /// nil above `blocksMax`.
+    /// Returns nil if there are more than `blocksMax` blocks.
     public init?(_ blocks: [AddressBlock]) {
         guard blocks.count <= Self.blocksMax else { return nil }
         self.blocks = blocks
@@ -63,7 +63,7 @@ public struct ForwardedAddress: ~Copyable {
         }
     }
 
-    /// One `Forwarded` line, likewise.
+    /// Reads one `Forwarded` line. A request's lines are read from the last to the first.
     public mutating func read(forwarded value: RawSpan, trusted: borrowing TrustedProxies) {
         forwarded.heard = true
         var end = value.byteCount

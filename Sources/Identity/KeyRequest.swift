@@ -4,7 +4,7 @@ internal import Wire
 public struct KeyRequest: Equatable, Sendable {
     public enum Fault: Error, Equatable, Sendable {
         case notAnObject
-        /// The member that is not known.
+        /// The request has an unknown member with this name.
         case unknown([UInt8])
         case name, scopes, expiry, topics
     }

@@ -32,7 +32,7 @@ public struct LoginThrottle: ~Copyable {
         }
 
         public var userFromAddress = Allowance(burst: 10, intervalS: 60)
-        /// Room for an office behind one address.
+        /// The limit per address. It is high enough for an office behind one address.
         public var address = Allowance(burst: 30, intervalS: 6)
         /// 4,320 guesses a day: guessing six random digits takes four months on average.
         public var user = Allowance(burst: 50, intervalS: 20)
@@ -97,7 +97,7 @@ public struct LoginThrottle: ~Copyable {
         return waitNs == 0 ? nil : wholeSeconds(waitNs)
     }
 
-    /// The secret was wrong.
+    /// Records a login with a wrong secret.
     public mutating func failed(_ user: UserName, from address: IPAddress, nowNs: UInt64) {
         let keys = keys(user, address)
         _ = pairs.take(keys.pair, pairShape, nowNs: nowNs)
@@ -122,13 +122,13 @@ public struct LoginThrottle: ~Copyable {
         known.look(keys.pair, Self.knownShape, nowNs: nowNs).resetNs > 0
     }
 
-    /// nil where `address` may create an account; else the seconds to wait.
+    /// The seconds to wait before `address` may create an account; nil if it may do so now.
     func creationWaitS(from address: IPAddress, nowNs: UInt64) -> UInt64? {
         let waitNs = creators.look(key(address), creationShape, nowNs: nowNs).retryNs
         return waitNs == 0 ? nil : wholeSeconds(waitNs)
     }
 
-    /// An account is being created.
+    /// Counts an account creation against the address.
     mutating func creates(from address: IPAddress, nowNs: UInt64) {
         _ = creators.take(key(address), creationShape, nowNs: nowNs)
     }

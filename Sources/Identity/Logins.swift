@@ -29,7 +29,7 @@ public struct Logins: ~Copyable {
         public var attemptsOfAddressMax = 64
         /// The most clients that may wait for verdicts.
         public var askersMax = 16_384
-        /// Confirmed secrets that are remembered.
+        /// The most confirmed secrets that are cached.
         public var verifiedMax = 4096
         /// The cost of a new account's hash, and of the dummy hash for an unknown name.
         public var cost = PasswordHash.Cost.standard
@@ -46,13 +46,13 @@ public struct Logins: ~Copyable {
         case nameTaken
         case emailTaken
         case wrongSecret
-        /// Nobody can log in under this name, or this user was shut out.
+        /// Nobody can log in under this name, or the user is locked out.
         case notAllowed
-        /// Too much is pending, or the account could not be stored.
+        /// Too many logins are pending, or the account could not be stored.
         case busy
         /// Too many secrets were wrong, or too many accounts were created.
         case throttled(retryAfterS: UInt64)
-        /// No room for another account.
+        /// The limit on the number of accounts is reached.
         case full
     }
 
@@ -64,7 +64,7 @@ public struct Logins: ~Copyable {
         public let address: IPAddress
     }
 
-    /// A hash to be made on a worker; its end is reported with the attempt's number.
+    /// A password hash for a worker to compute. Report the result with the attempt's number.
     public struct Hashing: Sendable {
         public enum Work: Sendable {
             /// Report the result with `compared`.
@@ -113,7 +113,7 @@ public struct Logins: ~Copyable {
         let rank: Rank
         let secret: SharedSecret
         let digest: Digest
-        /// The secret that the account is to have from now on.
+        /// The account's new secret, if this attempt changes it.
         let newSecret: SharedSecret?
         /// nil: the first login under a name creates the account, and later ones must match it.
         let newcomer: Newcomer?
@@ -159,7 +159,7 @@ public struct Logins: ~Copyable {
     private var users: Users
     private var throttle: LoginThrottle
     private var verified: VerifiedSecrets
-    /// In order of arrival.
+    /// The pending attempts, in order of arrival.
     private var attempts: [Attempt] = []
     private var attemptOfAsker: [UInt64: UInt64] = [:]
     private var attemptCount: UInt64 = 0
@@ -198,10 +198,10 @@ public struct Logins: ~Copyable {
     }
 
     public var accountCount: Int { users.count }
-    /// Askers who wait for a verdict.
+    /// The number of clients that wait for a verdict.
     public var waitingCount: Int { attemptOfAsker.count }
 
-    /// Takes an account from the store: at start, or changed elsewhere.
+    /// Loads an account from the store, at start or after a change elsewhere.
     public mutating func adopt(_ account: Account) { users.adopt(account) }
 
     /// Up to `limit` accounts from index `place` on, for the admin.
@@ -237,7 +237,7 @@ public struct Logins: ~Copyable {
         return changed
     }
 
-    /// The store has the account that the admin changed, or has refused it.
+    /// Reports that the store has saved or refused the admin's change to this account.
     public mutating func changeEnded(_ name: UserName) { changing.remove(name) }
 
     // MARK: Starting a login
@@ -317,7 +317,7 @@ public struct Logins: ~Copyable {
         return true
     }
 
-    /// The asker went away: there will be no answer, and the number may be used again at once.
+    /// Cancels a client's login. No answer follows, and its number may be reused at once.
     public mutating func forget(asker: UInt64) {
         guard let number = attemptOfAsker.removeValue(forKey: asker) else {
             answers.removeAll { $0.asker == asker }
@@ -333,7 +333,7 @@ public struct Logins: ~Copyable {
 
     // MARK: Work for the caller
 
-    /// A hash to be made now. There is one at a time.
+    /// The next password hash to compute. Only one runs at a time.
     public mutating func nextToHash() -> Hashing? { toHash.take() }
 
     /// The next account to store; call `stored` afterwards. A new account must not overwrite an
@@ -473,7 +473,7 @@ public struct Logins: ~Copyable {
         return .hash(.derive(settings.cost), .deriving)
     }
 
-    /// The secret is right.
+    /// Handles an attempt whose secret is correct.
     private mutating func succeeded(
         _ attempt: Attempt, _ account: Account, nowNs: UInt64
     ) -> Verdict {
@@ -514,7 +514,7 @@ public struct Logins: ~Copyable {
         }
     }
 
-    /// `decide` gives the verdict; nil where the attempt goes on.
+    /// Handles a finished hash. `decide` returns the verdict, or nil if the attempt continues.
     private mutating func hashEnded(
         _ number: UInt64, nowNs: UInt64,
         _ decide: (inout Logins, inout Attempt) -> Verdict?

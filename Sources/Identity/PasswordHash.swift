@@ -1,7 +1,7 @@
 internal import COpenSSL
 import Invariant
 
-/// Makes OpenSSL's providers ready, once. No configuration file is read: a statically linked
+/// Initializes OpenSSL's providers, once. No configuration file is read: a statically linked
 /// library must not load whatever modules the machine's `openssl.cnf` names.
 func startCryptography() {
     invariant(
@@ -12,8 +12,8 @@ func startCryptography() {
 /// A stored password: scrypt's parameters (RFC 7914), the salt and the derived hash.
 ///
 /// Written as `$scrypt$ln=15,r=8,p=1$salt$hash` in unpadded base64. A derivation takes tens of
-/// milliseconds and 32 MiB, so `derive` and `matches` are called on a worker thread, as many at a
-/// time as there are workers: that is the bound on the memory.
+/// milliseconds and 32 MiB, so `derive` and `matches` are called on a worker thread. The number of
+/// workers therefore bounds the memory.
 public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
     /// N = 2^`logN`, block size `r`, parallelism `p`.
     public struct Cost: Equatable, Sendable, BitwiseCopyable {
@@ -28,7 +28,8 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         public static let memoryBytesMax = 32 << 20
         public static let pMax = 4
 
-        /// nil outside the bounds: memory as above, N from 2^10 (below, hashing protects nothing).
+        /// Returns nil if the cost exceeds `memoryBytesMax`, or if N is below 2^10, which is too
+        /// weak.
         public init?(logN: UInt8, r: UInt8, p: UInt8) {
             guard logN >= 10, logN <= 20, r >= 1, r <= 32, p >= 1, p <= Self.pMax,
                 128 * Int(r) << Int(logN) <= Self.memoryBytesMax
@@ -147,8 +148,8 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         return derived
     }
 
-    /// Scrypt itself. OpenSSL refuses more than 32 MiB in all unless told otherwise, and N = 2^15
-    /// with r = 8 needs 32 MiB and a little.
+    /// Runs scrypt. It raises OpenSSL's default memory limit of 32 MiB, because N = 2^15 with r = 8
+    /// needs slightly more.
     @unsafe static func scrypt(
         _ secret: RawSpan, _ salt: RawSpan, n: UInt64, r: UInt64, p: UInt64,
         into output: UnsafeMutablePointer<UInt8>, count: Int

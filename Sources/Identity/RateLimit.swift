@@ -1,6 +1,6 @@
 /// How many requests are allowed per period, and how many in one burst.
 public struct RateLimit: Equatable, Sendable, BitwiseCopyable {
-    /// Requests a period.
+    /// The number of requests allowed per period.
     public let count: UInt64
     public let periodS: UInt64
     public let burst: UInt64
@@ -27,7 +27,7 @@ public struct RateLimit: Equatable, Sendable, BitwiseCopyable {
     }
 }
 
-/// Who a rate is counted for.
+/// The client that a rate limit applies to.
 public enum RateSubject: Sendable, BitwiseCopyable {
     case user(Identifier)
     /// An anonymous client, counted by address. IPv6 counts by /64, which one ISP customer has.
@@ -37,7 +37,7 @@ public enum RateSubject: Sendable, BitwiseCopyable {
 /// Whether a request is allowed, and the numbers for its `RateLimit-*` headers.
 public struct RateVerdict: Equatable, Sendable, BitwiseCopyable {
     public let allowed: Bool
-    /// `RateLimit-Limit`: what a full bucket holds.
+    /// `RateLimit-Limit`: the bucket's capacity.
     public let limit: UInt64
     /// `RateLimit-Remaining`.
     public let remaining: UInt64
@@ -75,7 +75,7 @@ public struct RateBuckets: ~Copyable {
         Int(table.take(upTo: UInt64(count), key(of: subject), shape, nowNs: nowNs))
     }
 
-    /// Takes back requests that were counted and not served.
+    /// Refunds requests that were counted but not served.
     public mutating func refund(_ count: Int, _ subject: RateSubject, nowNs: UInt64) {
         table.refund(UInt64(count), key(of: subject), shape, nowNs: nowNs)
     }

@@ -16,7 +16,7 @@ public struct StoredKey: Equatable, Sendable {
     /// The user that the key acts as, and the owner name shown in that user's records.
     public let user: Identifier
     public let owner: UserName
-    /// What the user calls the key: any text.
+    /// A free-text label that the user chose.
     public let name: [UInt8]
     /// The first characters of the key, to tell one's keys apart.
     public let prefix: [UInt8]
@@ -28,7 +28,7 @@ public struct StoredKey: Equatable, Sendable {
     /// 0: the key never expires.
     public let expiresAtMs: UInt64
     public let createdAtMs: UInt64
-    /// To the minute; 0: never.
+    /// When the key was last used, to the minute; 0 if never.
     public var lastUsedAtMs: UInt64 = 0
 
     public init(

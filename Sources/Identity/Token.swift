@@ -1,4 +1,4 @@
-/// Bounds and the shape that signing and verifying share (RFC 7515 compact form, HS256).
+/// The limits and constants that signing and verifying share (RFC 7515 compact form, HS256).
 public enum Token {
     /// Longer tokens are refused unread. Ours are under 400 bytes, even with a 64-byte name.
     public static let bytesMax = 2048

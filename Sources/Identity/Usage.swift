@@ -61,7 +61,7 @@ public struct UsageCounts: Equatable, Sendable, BitwiseCopyable {
         return output
     }
 
-    /// The members that every page of `/usage` has.
+    /// The JSON members that all `/usage` replies have.
     var members: [UInt8] {
         Array(
             """
@@ -80,7 +80,7 @@ public struct UsageHistory: Equatable, Sendable {
     public static let daysMax = 92
 
     public struct Period: Equatable, Sendable, BitwiseCopyable {
-        /// Since 1970, in hours or in days.
+        /// The period's number: hours or days since 1970.
         let number: UInt64
         var counts: UsageCounts
     }
@@ -103,7 +103,7 @@ public struct UsageHistory: Equatable, Sendable {
     private static func add(
         _ counts: UsageCounts, _ number: UInt64, to periods: inout [Period], most: Int
     ) {
-        // A clock that went back adds to the latest period: its counts are not lost.
+        // If the clock went back, add to the latest period, so that no counts are lost.
         if let last = periods.indices.last, periods[last].number >= number {
             periods[last].counts += counts
         } else {

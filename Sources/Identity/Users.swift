@@ -40,7 +40,7 @@ public struct Account: Equatable, Sendable {
 
 /// The accounts of a node, by name and by e-mail address.
 public struct Users: ~Copyable {
-    /// A million accounts are about 200 MB.
+    /// A million accounts take about 200 MB.
     public static let accountsMaxDefault = 1_000_000
 
     private let accountsMax: Int
@@ -52,7 +52,7 @@ public struct Users: ~Copyable {
 
     public var count: Int { accounts.count }
 
-    /// Whether there is room for one more account beside those that are being made.
+    /// Whether one more account fits, counting the `underWay` accounts that are being created.
     func hasRoom(beside underWay: Int) -> Bool { accounts.count + underWay < accountsMax }
 
     /// Adds or updates an account from the store. It ignores `accountsMax`, which limits only the

@@ -96,7 +96,7 @@ struct ByteMaker {
     }
 }
 
-/// Reads a small file from memory and never past its end: what is missing reads as nil.
+/// Reads a small file from memory, with bounds checks. A read past the end returns nil.
 struct ByteTaker {
     let bytes: [UInt8]
     private(set) var offset = 0

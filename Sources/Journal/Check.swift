@@ -18,7 +18,7 @@ public struct CheckReport: Sendable {
     public var isSound: Bool { damage.isEmpty }
 }
 
-/// A directory read as far as it can be, for `needletail check`. Nothing in it is changed.
+/// The readable parts of a data directory, for `needletail check`. The directory is not modified.
 public struct Salvage: Sendable {
     public private(set) var report = CheckReport()
     private let recovery: Recovery

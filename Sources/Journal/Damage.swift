@@ -5,7 +5,7 @@ public struct Damage: Error, Hashable, Sendable, CustomStringConvertible {
     public var offset: Int
     /// Describes the damage. It follows the file and offset in the error message.
     public var what: String
-    /// What an operator can do about it.
+    /// The remedy to suggest to the operator.
     public var remedy: String
 
     public init(_ file: String, _ offset: Int, _ what: String, remedy: String = Damage.salvage) {

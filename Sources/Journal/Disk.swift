@@ -28,17 +28,17 @@ public struct DiskFailure: Error, Hashable, Sendable, CustomStringConvertible {
     }
 }
 
-/// What the journal needs of a file system: the directory of one node, and nothing outside it.
+/// The file system operations that the journal needs, confined to one node's directory.
 ///
-/// Paths are relative to that directory; `""` is the directory itself. The node has an
-/// implementation of system calls, tests have one in memory that loses, tears and fails. All
+/// Paths are relative to that directory; `""` is the directory itself. The node's implementation
+/// makes system calls. Tests use an in-memory one that loses writes, tears them and fails. All
 /// calls may come from several threads at once, for different files.
 ///
-/// What an implementation has to promise: after `sync` a file's bytes and size survive a power
-/// cut; after `syncDirectory` its entries do; a rename shows either the old file or the new one.
-/// Nothing else is relied on.
+/// An implementation must guarantee this: after `sync` a file's bytes and size survive a power cut;
+/// after `syncDirectory` its entries do; a rename shows either the old file or the new one. Nothing
+/// else is relied on.
 public protocol Disk: Sendable {
-    /// The names in a directory, in any order. A directory that isn't there has none.
+    /// The names in a directory, in any order. Empty if the directory does not exist.
     func list(_ directory: String) throws(DiskFailure) -> [String]
     /// Opens a file for reading, or for reading and writing.
     func open(_ path: String, forWriting: Bool) throws(DiskFailure) -> DiskFile
@@ -62,7 +62,7 @@ public protocol Disk: Sendable {
     func sync(_ file: DiskFile) throws(DiskFailure)
     func rename(_ path: String, to other: String) throws(DiskFailure)
     func remove(_ path: String) throws(DiskFailure)
-    /// Makes a directory where there is none yet.
+    /// Creates a directory unless it exists.
     func makeDirectory(_ path: String) throws(DiskFailure)
     /// Makes the directory's entries durable.
     func syncDirectory(_ path: String) throws(DiskFailure)
@@ -106,7 +106,7 @@ extension Disk {
         return try bytes(file, at: 0, count: count)
     }
 
-    /// Up to `count` bytes of a file, fewer where it ends before.
+    /// Reads up to `count` bytes of a file, or fewer at its end.
     func bytes(_ file: DiskFile, at offset: Int, count: Int) throws(DiskFailure) -> [UInt8] {
         var failure: DiskFailure?
         let bytes = unsafe [UInt8](unsafeUninitializedCapacity: count) { buffer, filled in

@@ -18,7 +18,7 @@ public enum FileNames {
         "\(logs)/\(epoch)-\(shard)-\(sequence).log"
     }
 
-    /// Reads a segment's name back, without its directory; nil for any other file.
+    /// Parses a segment's file name, without its directory; nil for any other file.
     static func parse(_ name: String) -> (epoch: UInt64, shard: Int, sequence: UInt32)? {
         guard name.hasSuffix(".log") else { return nil }
         let parts = name.dropLast(4).split(separator: "-", omittingEmptySubsequences: false)
@@ -30,14 +30,14 @@ public enum FileNames {
     }
 }
 
-/// Which run of which node wrote a file.
+/// Identifies one run of one node, from its start to its end.
 public struct Epoch: Hashable, Sendable {
-    /// 16 random bytes that name the node for ever.
+    /// The node's permanent id: 16 random bytes.
     public var node: NodeID
     /// 1, 2, 3… for each start.
     public var number: UInt64
-    /// Random, and never shown outside: it goes into every checksum of the run's logs. A client
-    /// that stores values can't compose bytes that a recovery would take for a frame.
+    /// A secret random value that seeds every checksum in the run's logs. So a client cannot craft
+    /// a value that recovery would mistake for a frame.
     public var salt: UInt64
     /// How many shards the run has: the number of logs.
     public var shards: Int

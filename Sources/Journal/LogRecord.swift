@@ -1,6 +1,6 @@
 public import Keyspace
 
-/// Names an owner for ever: the 16 bytes of a user's id. Zero is nobody.
+/// An owner's permanent id: the 16 bytes of the user's id. Zero means no owner.
 public struct OwnerID: Hashable, Sendable, BitwiseCopyable {
     public var high: UInt64
     public var low: UInt64
@@ -46,7 +46,7 @@ public struct LogRecord {
     public enum Kind: UInt8, Sendable {
         /// The record's new state.
         case updated = 1
-        /// The key has no record; its version goes on from here.
+        /// The record was deleted. The key's version continues from this record.
         case deleted = 2
         /// The record was evicted and leaves no tombstone.
         case evicted = 3
@@ -54,7 +54,7 @@ public struct LogRecord {
         case note = 4
         /// A group's log is cut back to `index`: entries after it are discarded. Reserved.
         case cut = 5
-        // 6 and 8 are heads and ends of transactions, which have forms of their own.
+        // Kinds 6 and 8 are transaction heads and ends, which have their own formats.
         /// A part of the value was replaced, or members of it were changed.
         case spliced = 7
     }
@@ -80,8 +80,8 @@ public struct LogRecord {
     public var splicePlace: UInt32 = 0
     public var spliceRemoved: UInt32 = 0
     public var spliceCountChange: Int32 = 0
-    /// Not stored in the log. Set if the snapshot's walk ended after this change, so the value that
-    /// it applies to may have been gone before the walk reached it.
+    /// Not stored in the log. Set if the snapshot's scan ended after this change. The value that
+    /// the change applies to may then have been gone before the scan reached it.
     public var isOvertaken = false
     public var table: UnsafeRawBufferPointer
     /// Empty unless `valueKind` is `.bytes`.
@@ -141,7 +141,7 @@ public struct LogRecord {
             countChange: Int(spliceCountChange))
     }
 
-    /// Converts a record from a snapshot's walk, replacing its numbers with names.
+    /// Converts a record from a snapshot's scan, replacing its numbers with names.
     @inlinable
     public init(
         walked record: Record, slot: UInt16, owner: OwnerID, space: Space,
@@ -195,7 +195,7 @@ extension LogRecord {
     public static let overheadBytesMax =
         fixedBytes + 16 + 8 + 8 + 8 + 16 + 2 + 8 + spliceBytes + Tables.nameBytesMax
 
-    /// The kinds that are changes of the keyspace, each of which takes a position.
+    /// Whether the record changes the keyspace. Only such records take a log position.
     @inline(__always) public var takesPosition: Bool {
         kind.rawValue <= Kind.evicted.rawValue || kind == .spliced
     }
@@ -301,7 +301,7 @@ extension LogRecord {
             at: 24)
     }
 
-    /// Reads a record that fills `bytes` exactly; nil when they are not one.
+    /// Decodes a record that fills `bytes` exactly; nil if the bytes are invalid.
     @inline(__always)
     static func decode(_ bytes: UnsafeRawBufferPointer) -> LogRecord? {
         guard let base = bytes.baseAddress, bytes.count >= fixedBytes,
@@ -321,7 +321,8 @@ extension LogRecord {
         let keyCount = unsafe Int(base.get(24, UInt16.self))
         let tableCount = unsafe Int(base.get(26, UInt8.self))
         var offset = fixedBytes
-        // All parts but the content type's text are of known size: one comparison for them all.
+        // All fields except the content type's text have known sizes, so one bounds check covers
+        // them.
         let need =
             Int(parts & Part.owner) << 4 + Int(parts & Part.space) << 2
             + Int(parts & Part.created) << 1 + Int(parts & Part.expires)

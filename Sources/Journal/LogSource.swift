@@ -2,9 +2,9 @@ public import Keyspace
 
 /// One log as an earlier run left it: the segments of one shard of one epoch.
 ///
-/// It is read twice. `examine` finds out how far it reaches and whether it may be trusted; it
-/// checks every byte and changes nothing. `read` hands its records on. Both are for any thread,
-/// and several logs can be read at once.
+/// The log is read twice. `examine` checks every byte and finds the valid end, without changing
+/// anything. `read` then delivers the records. Any thread may call either, and several logs can be
+/// read at once.
 public struct LogSource: Hashable, Sendable {
     public let epoch: Epoch
     public let shard: Int
@@ -14,15 +14,15 @@ public struct LogSource: Hashable, Sendable {
     let end: CommitPosition?
     /// The log must reach at least this position, which was relied on as durable.
     let reached: CommitPosition
-    /// The first segment that has to be there; 0 when the log isn't needed.
+    /// The first segment that must exist; 0 if the log is not needed.
     let firstSegment: UInt32
-    /// The segments that are there, in order.
+    /// The sequence numbers of the existing segments, in order.
     let sequences: [UInt32]
     /// Whether the last file may be shorter than when it was created, because the log's end has
     /// been recorded.
     let mayBeCut: Bool
 
-    /// How far a log reaches.
+    /// The result of examining a log: where its valid part ends.
     public struct Verdict: Sendable {
         /// The position of the last change.
         public internal(set) var last: CommitPosition
@@ -30,7 +30,7 @@ public struct LogSource: Hashable, Sendable {
         public internal(set) var cuts: [Cut] = []
         /// The highest stamp of any record.
         public internal(set) var stampMax = Stamp(rawValue: 0)
-        /// Bytes of frames.
+        /// The total size of the frames read.
         public internal(set) var bytesRead = 0
         /// The valid length of each segment that belongs to the log.
         var segmentBytes: [Int] = []
@@ -43,7 +43,7 @@ public struct LogSource: Hashable, Sendable {
 
     // MARK: Examining
 
-    /// Follows the log to its end; throws when that end can't be the work of a power cut.
+    /// Reads the log to its end. Throws on damage that a power cut cannot explain.
     public func examine(_ disk: any Disk) throws(JournalFailure) -> Verdict {
         var verdict = Verdict(last: start)
         try follow(disk, &verdict)
@@ -66,7 +66,7 @@ public struct LogSource: Hashable, Sendable {
         }
     }
 
-    /// Follows one segment; true when the log ends in it.
+    /// Examines one segment. Returns true if the log ends in it.
     private func examine(
         _ disk: any Disk, _ place: Int, _ next: inout CommitPosition?, _ verdict: inout Verdict
     ) throws(JournalFailure) -> Bool {
@@ -128,7 +128,7 @@ public struct LogSource: Hashable, Sendable {
         }
     }
 
-    /// Counts a frame's changes; nil where there is something this version doesn't know.
+    /// Counts a frame's changes. Returns nil if the frame has content unknown to this version.
     private func survey(_ bytes: UnsafeRawBufferPointer, _ verdict: inout Verdict) -> UInt64? {
         var changes: UInt64 = 0
         var owed = 0
@@ -184,8 +184,8 @@ public struct LogSource: Hashable, Sendable {
         for sequence in sequences[(place + 1)...] {
             var later = try SegmentReader(disk, segment(sequence))
             let rest = try later.rest()
-            // A header is whole on disk before the first frame is written. A segment that has
-            // frames but no header wasn't torn; one that has neither was being made.
+            // A header is durable before the first frame is written. So frames without a header
+            // mean damage, not a torn write. A segment with neither was still being created.
             if rest.frames > 0 || later.header == .newer {
                 try require(later.header, later.segment)
             }
@@ -282,7 +282,7 @@ public struct LogSource: Hashable, Sendable {
     /// and the node relies on them from now on. The files keep their length: until the next
     /// manifest records the log's end, a truncated file would look damaged.
     func settle(_ disk: any Disk, _ verdict: Verdict) throws(DiskFailure) {
-        // A log of an earlier epoch was settled when that epoch's successor began.
+        // A log of an earlier epoch was already synced when the next epoch began.
         guard end == nil else { return }
         try each(verdict, disk) { file, _ throws(DiskFailure) in try disk.sync(file) }
     }

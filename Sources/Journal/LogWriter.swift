@@ -13,10 +13,10 @@ public import Keyspace
 /// if let sync = log.beginSync() { … }                   // by policy; then log.synced(sync)
 /// ```
 ///
-/// What is appended goes into the open segment. A spare is asked for ahead of need (`wantsSegment`)
-/// and taken when the open one is full. Where a record fits neither (a large value, or the spare
-/// isn't there yet), the open segment is made longer first: `room` says so. So every write applied
-/// in memory has room in the log, and a full disk refuses a write before it is carried out.
+/// Records go into the open segment. A spare segment is requested in advance (`wantsSegment`) and
+/// used when the open one is full. If a record fits neither (it is large, or the spare is not
+/// ready), `room` tells the caller to extend the open segment first. So every write applied in
+/// memory has room in the log, and a full disk refuses a write before it is carried out.
 ///
 /// Appending allocates nothing: one buffer, which grows to what a turn needs and is given back
 /// after an unusually large one.
@@ -34,7 +34,7 @@ public struct LogWriter: ~Copyable {
         /// A write ran out of space although the space was preallocated. It is retried about once a
         /// second, with the same bytes, in a range that no sync has covered.
         case writesShort
-        /// A write or a sync failed. What the disk holds is not known, so nothing is tried again.
+        /// A write or a sync failed. The state of the disk is unknown, so nothing is retried.
         case failed
     }
 
@@ -58,7 +58,7 @@ public struct LogWriter: ~Copyable {
     public struct Write {
         public var file: DiskFile
         public var offset: Int
-        /// Good until `wrote`.
+        /// Valid until `wrote` is called.
         public var bytes: UnsafeRawBufferPointer
     }
 
@@ -127,7 +127,7 @@ public struct LogWriter: ~Copyable {
         }
     }
 
-    /// A segment that was made.
+    /// A newly created segment, ready for writing.
     public struct ReadySegment: Sendable {
         public var segment: Segment
         public var bytes: Int
@@ -152,10 +152,10 @@ public struct LogWriter: ~Copyable {
         public var bytes: Int
     }
 
-    /// How large segments are.
+    /// The size settings of segments.
     public struct Sizes: Sendable {
-        /// The first is small, so that an idle node takes little; each next is twice the one
-        /// before.
+        /// The first segment is small, so that an idle node uses little disk. Each later one
+        /// doubles in size.
         public var firstBytes = 1 << 20
         public var bytesMax = 16 << 20
         /// A segment grows to a multiple of this size. On a full disk, a new segment may be this
@@ -171,7 +171,8 @@ public struct LogWriter: ~Copyable {
         }
     }
 
-    /// Segments that may be unsynced at once. Beyond, the open one grows.
+    /// The most segments that may be unsynced at once. At this limit, the open segment grows
+    /// instead.
     static let unsyncedMax = 64
     /// A frame is closed at this size.
     static let frameBytesTarget = 256 << 10
@@ -182,7 +183,7 @@ public struct LogWriter: ~Copyable {
         var file: DiskFile
         var sequence: UInt32
         var allocated: Int
-        /// Bytes with a place in the file, pending ones included.
+        /// The bytes used in the file, including those not written yet.
         var used: Int
         var written: Int
         var key: UInt32
@@ -233,8 +234,8 @@ public struct LogWriter: ~Copyable {
     private var isSyncing = false
     private var isRotationWanted = false
 
-    /// The log of a shard in a new epoch, with its `firstSegment` made. Its first change gets
-    /// position 1, as a new keyspace gives it.
+    /// Creates a shard's log for a new epoch. The `firstSegment` must already exist. The first
+    /// change gets position 1, as in a new keyspace.
     public init(_ first: ReadySegment, sizes: Sizes = Sizes()) {
         epoch = first.segment.epoch
         shard = first.segment.shard
@@ -315,7 +316,7 @@ public struct LogWriter: ~Copyable {
         return Growth(file: open.file, bytes: bytes / sizes.growthBytes * sizes.growthBytes)
     }
 
-    /// The open segment was made longer.
+    /// Reports that the requested growth has succeeded.
     public mutating func grown(_ growth: Growth) {
         for number in writing..<ringCount {
             let open = unsafe place(number)
@@ -325,8 +326,8 @@ public struct LogWriter: ~Copyable {
         }
     }
 
-    /// The spare to be made, as soon as the open segment is half full; nil while one is there or
-    /// being made. After `failed` it is asked for again.
+    /// Requests a spare segment once the open one is half full. Returns nil if a spare exists or is
+    /// being created. After `failed`, the request is repeated.
     public mutating func wantsSegment() -> SegmentWish? {
         if state == .failed { return nil }
         let open = unsafe current.pointee
@@ -351,7 +352,8 @@ public struct LogWriter: ~Copyable {
         return true
     }
 
-    /// The spare is there, with its header, and both it and its directory are synced.
+    /// Reports that the spare segment has its header, and that the file and its directory are
+    /// synced.
     public mutating func segmentReady(_ ready: ReadySegment) {
         invariant(
             spare == nil && ready.segment.sequence == openSequence + 1,
@@ -409,13 +411,13 @@ public struct LogWriter: ~Copyable {
         }
     }
 
-    /// Appends a frame that only says how far the log is synced. As after any other turn,
-    /// `wantsGrowth` and `pendingWrite` say what is to be done.
+    /// Appends a frame that only says how far the log is synced. Afterwards, check `wantsGrowth`
+    /// and `pendingWrite` as usual.
     public mutating func appendWatermark() {
         beginFrame(0)
     }
 
-    /// Reserves `bytes` in the open frame, opening one, or another segment, where needed.
+    /// Reserves `bytes` in the open frame. Starts a new frame or segment if needed.
     @inline(__always)
     private mutating func makePlace(_ bytes: Int) -> Int {
         if frameAt < 0 || fill - frameAt + bytes > LogWriter.frameBytesTarget {
@@ -545,7 +547,7 @@ public struct LogWriter: ~Copyable {
         }
     }
 
-    /// The pending write is done, all of it.
+    /// Reports that the pending write has completed in full.
     public mutating func wrote() {
         let open = unsafe place(writing)
         unsafe bytesWritten += UInt64(open.pointee.used - open.pointee.written)
@@ -554,7 +556,7 @@ public struct LogWriter: ~Copyable {
         unsafe written = open.pointee.lastWritten
         stated = frameWatermark
         recover(from: .writesShort)
-        // A segment that was just begun may have nothing yet.
+        // A newly opened segment may have no pending bytes yet.
         passWritten()
         let last = unsafe current
         guard writing == ringCount - 1, unsafe last.pointee.used == last.pointee.written
@@ -594,7 +596,7 @@ public struct LogWriter: ~Copyable {
         unsafe place(trimmable + number).pointee.file
     }
 
-    /// All files of the sync are synced.
+    /// Reports that all files of the sync are durable.
     public mutating func synced(_ sync: Sync) {
         invariant(isSyncing, "a sync ended that never began")
         isSyncing = false
@@ -617,7 +619,7 @@ public struct LogWriter: ~Copyable {
         return Trim(file: open.file, sequence: open.sequence, bytes: open.used)
     }
 
-    /// The open segment as it has to be cut when the run ends, after the last write and sync.
+    /// The length to truncate the open segment to at shutdown, after the last write and sync.
     public var lastTrim: Trim {
         mutating get {
             let open = unsafe current.pointee
@@ -632,11 +634,12 @@ public struct LogWriter: ~Copyable {
         return (spare.file, spare.sequence)
     }
 
-    /// The segment now written to: the first that a snapshot begun now has to keep.
+    /// The sequence number of the open segment. A snapshot that begins now must keep the log from
+    /// this segment on.
     public var openSequence: UInt32 { mutating get { unsafe current.pointee.sequence } }
 
-    /// The oldest segment that a sync under way, or a later one, may still name. Those before it may
-    /// be removed once a snapshot covers them: a removed file can't be synced.
+    /// The oldest segment that a current or later sync may use. Only earlier segments may be
+    /// removed once a snapshot covers them, because a removed file cannot be synced.
     private var unsyncedSequence: UInt32 {
         mutating get { unsafe place(trimmable).pointee.sequence }
     }

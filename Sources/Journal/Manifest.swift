@@ -19,7 +19,8 @@ public struct Manifest: Hashable, Sendable {
     public struct Log: Hashable, Sendable {
         /// The snapshot has everything up to here.
         public var start: CommitPosition
-        /// The last change there is, decided when the next epoch began; nil while this one runs.
+        /// The position of the last change, fixed when the next epoch began; nil while this epoch
+        /// runs.
         public var end: CommitPosition?
         /// The segment that has the change after `start`; 0 when none is needed.
         public var firstSegment: UInt32

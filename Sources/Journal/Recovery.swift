@@ -52,7 +52,7 @@ public struct Recovery: Sendable {
         var named: Set<String> = []
         for run in manifest.runs {
             let epoch = manifest.epoch(run)
-            // The snapshot holds all that earlier runs wrote.
+            // Skip earlier runs: the snapshot contains all of their changes.
             if let snapshot, run.number < snapshot.header.epoch.number { continue }
             let covered = snapshot?.header.epoch.number == run.number ? snapshot : nil
             if let covered, covered.header.epoch != epoch {
@@ -160,7 +160,7 @@ public struct Recovery: Sendable {
         }
     }
 
-    /// About how many records `read` will bring to a shard: those of the snapshot.
+    /// Estimates how many records `read` will deliver to a shard, from the snapshot alone.
     public func recordsExpected(for shard: Int, of count: Int) -> Int {
         guard let snapshot else { return 0 }
         let blocks = snapshot.footer.blocks
@@ -183,7 +183,7 @@ public struct Recovery: Sendable {
         var runs: [Manifest.Run] = []
         for (logs, each) in zip(epochs, verdicts) {
             let isEmpty = zip(logs, each).allSatisfy { $0.start >= $1.last }
-            // A run that changed nothing leaves nothing to remember.
+            // Omit a run that has no changes beyond the snapshot.
             if isEmpty { continue }
             var run = Manifest.Run(number: logs[0].epoch.number, salt: logs[0].epoch.salt, logs: [])
             for (log, verdict) in zip(logs, each) {
@@ -234,7 +234,7 @@ public struct Recovery: Sendable {
             throw .damage(
                 Damage(FileNames.manifest, 0, "it is missing, but there is a snapshot"))
         }
-        // A first start that didn't get as far as its manifest leaves segments without frames.
+        // A first start that crashed before writing its manifest leaves segments without frames.
         for segment in contents.segments {
             let path = FileNames.segment(
                 epoch: segment.epoch, shard: segment.shard, sequence: segment.sequence)

@@ -120,7 +120,7 @@ public struct Replay {
 }
 
 extension Incoming {
-    /// Makes an expired record the tombstone that the keyspace would have left.
+    /// Turns an expired record into the tombstone that the keyspace would have left.
     fileprivate mutating func expire() {
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         value = unsafe Value(.json, none)

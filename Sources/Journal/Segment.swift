@@ -1,6 +1,6 @@
 import Keyspace
 
-/// One file of a log: what its name and its header say.
+/// One file of a log, as its name and its header describe it.
 ///
 /// ```
 ///  0  "ntl-log\n"
@@ -37,7 +37,7 @@ public struct Segment: Hashable, Sendable {
         FileNames.segment(epoch: epoch.number, shard: shard, sequence: sequence)
     }
 
-    /// What a new segment begins with, written and synced before it is used.
+    /// The encoded header. It is written and synced before the segment is used.
     public var header: [UInt8] {
         var maker = ByteMaker()
         maker.put(Segment.magic)
@@ -73,8 +73,8 @@ public struct Segment: Hashable, Sendable {
         guard header == self.header else { return nil }
     }
 
-    /// The seed of every frame checksum in this segment. Bytes of another segment, of an earlier
-    /// file in the same place, or out of a value, are never valid here.
+    /// The seed of every frame checksum in this segment. So frames from another segment, from an
+    /// earlier file, or inside a stored value never pass the check.
     var key: UInt32 { checksum(of: header, Segment.headerBytes) }
 
     enum HeaderVerdict: Equatable { case good, newer, bad }
@@ -111,11 +111,11 @@ public struct Segment: Hashable, Sendable {
 /// where its records were torn.
 struct Frame {
     var bytes: Int
-    /// The log goes on in the next segment, which was safe on disk before this was written.
+    /// The log continues in the next segment, which was durable before this frame was written.
     var isLast: Bool
     var sum: UInt32
     var first: CommitPosition
-    /// Everything up to here was synced before this frame was written; nil when it doesn't say.
+    /// The position that was already synced when this frame was written; nil if it is not recorded.
     var watermark: CommitPosition?
 
     static let headBytes = 24
@@ -138,7 +138,7 @@ struct Frame {
         unsafe base.put(checksum(key, base, 20), at: 20)
     }
 
-    /// The head at `base`, of which `headBytes` can be read; nil when it isn't one.
+    /// Parses the frame header at `base`, where `headBytes` must be readable; nil if it is invalid.
     @inline(__always)
     static func read(_ base: UnsafeRawPointer, key: UInt32) -> Frame? {
         let opening = unsafe base.get(0, UInt32.self)

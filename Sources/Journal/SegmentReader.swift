@@ -31,8 +31,8 @@ struct SegmentReader: ~Copyable {
         return unsafe Frame.read(base, key: key)
     }
 
-    /// The records of the next frame, whose head was read; nil when they are corrupt. `isChecked`
-    /// says that an earlier reading has found them sound.
+    /// Returns the records of the frame whose header was just read; nil if they are corrupt.
+    /// `isChecked` means that an earlier pass has verified them.
     mutating func records(
         _ frame: Frame, isChecked: Bool
     ) throws(JournalFailure) -> UnsafeRawBufferPointer? {
@@ -51,11 +51,11 @@ struct SegmentReader: ~Copyable {
         var frames = 0
         /// The highest watermark in those headers.
         var watermark: CommitPosition = 0
-        /// Bytes up to the last that isn't zero.
+        /// The length up to the last nonzero byte.
         var bytes = 0
     }
 
-    /// Looks at everything from here to the end of the file.
+    /// Scans the rest of the file.
     mutating func rest() throws(JournalFailure) -> Rest {
         var rest = Rest()
         var at = offset
@@ -90,7 +90,7 @@ struct SegmentReader: ~Copyable {
     }
 }
 
-/// The records of a frame, one after the other.
+/// Iterates over the records of a frame.
 @safe
 struct RecordSteps {
     enum Step {

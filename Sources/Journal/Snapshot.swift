@@ -102,7 +102,7 @@ public struct SnapshotHeader: Hashable, Sendable {
 }
 
 public struct SnapshotFooter: Hashable, Sendable {
-    /// Where one block lies, and what is in it.
+    /// The location and the counts of one block.
     public struct Block: Hashable, Sendable {
         var offset: UInt64
         var bytes: UInt32
@@ -138,7 +138,7 @@ public struct SnapshotFooter: Hashable, Sendable {
         return maker.bytes
     }
 
-    /// Reads the footer of a file of `size` bytes, which begins at `offset`; nil when it isn't one.
+    /// Parses the footer that begins at `offset` in a file of `size` bytes; nil if it is invalid.
     static func read(
         _ bytes: [UInt8], at offset: Int, blocks: Int, header: SnapshotHeader
     ) -> SnapshotFooter? {

@@ -37,7 +37,7 @@ enum SnapshotBlock {
         static let words: UInt16 = 1
     }
 
-    /// The counts a block begins with.
+    /// The size of the counts at the start of a block.
     static let prefixBytes = 28
 
     /// Bits of a record's flags; the lowest two are the kind of its value. 3 is a collection of members,

@@ -2,7 +2,7 @@ import CZstd
 import Invariant
 import Keyspace
 
-/// Makes blocks out of rows: columns, then zstd. A worker has one and keeps it.
+/// Encodes rows as blocks: first into columns, then with zstd. Each worker reuses one.
 @safe
 struct SnapshotBlockMaker: ~Copyable {
     private let context: OpaquePointer
@@ -95,7 +95,7 @@ struct SnapshotBlockMaker: ~Copyable {
         return unsafe (UnsafeRawBufferPointer(start: base, count: bytes), entry)
     }
 
-    /// After a large value its memory is given back.
+    /// Releases the extra memory that a large value needed.
     mutating func shrink() {
         raw.keep(SnapshotRows.bytesTarget * 4)
         packed.keep(SnapshotRows.bytesTarget * 4)
@@ -171,7 +171,7 @@ struct SnapshotBlockMaker: ~Copyable {
         counts = seen
     }
 
-    /// Writes the counts and the names, and answers where the columns begin.
+    /// Writes the counts and the names, and returns the offset of the columns.
     private mutating func names(_ counts: Counts) -> Int {
         let base = unsafe raw.base
         unsafe base.put(UInt16(tables.list.count), at: 0)
@@ -281,7 +281,7 @@ struct SnapshotBlockMaker: ~Copyable {
     }
 }
 
-/// Writes a number of `width` bytes into its place in each of the column's planes.
+/// Writes a number of `width` bytes, one byte into each of the column's byte planes.
 @inline(__always)
 private func planes(
     _ column: UnsafeMutableRawPointer, _ count: Int, _ place: Int, _ value: UInt64, _ width: Int

@@ -12,11 +12,11 @@ struct SnapshotBlockReader: ~Copyable {
     private var types: [Name] = []
     private var owners: [OwnerID] = []
 
-    /// A table's name, or a content type, where it lies in the block.
+    /// The location of a table name or a content type in the block.
     @safe
     private struct Name {
         var space = Space.shared
-        /// What the table adds to a key's slot.
+        /// The table's offset, which is added to a key's hash slot.
         var offset: UInt16 = 0
         var text: UnsafeRawBufferPointer
     }
@@ -28,7 +28,7 @@ struct SnapshotBlockReader: ~Copyable {
 
     deinit { unsafe _ = ZSTD_freeDCtx(context) }
 
-    /// Room for a block's bytes as they lie in the file.
+    /// Returns a buffer for the block's compressed bytes.
     mutating func room(_ bytes: Int) -> UnsafeMutableRawBufferPointer {
         packed.need(bytes)
         return unsafe UnsafeMutableRawBufferPointer(start: packed.base, count: bytes)
@@ -61,7 +61,7 @@ struct SnapshotBlockReader: ~Copyable {
         return decode(rawCount, Int(entry.records), withSlots, body)
     }
 
-    /// After a large value its memory is given back.
+    /// Releases the extra memory that a large value needed.
     mutating func shrink() {
         packed.keep(SnapshotRows.bytesTarget * 4)
         raw.keep(SnapshotRows.bytesTarget * 4)
@@ -173,8 +173,8 @@ struct SnapshotBlockReader: ~Copyable {
         return valueAt == valuesEnd && keyAt == keysEnd
     }
 
-    /// Reads the names a block begins with; answers where its columns begin, nil when they
-    /// don't fit.
+    /// Reads the names at the start of a block. Returns the offset of the columns, or nil if the
+    /// names overrun the block.
     private mutating func readNames(_ base: UnsafeRawPointer, _ size: Int) -> Int? {
         names.removeAll(keepingCapacity: true)
         types.removeAll(keepingCapacity: true)

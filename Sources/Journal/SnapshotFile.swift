@@ -1,7 +1,7 @@
 import Invariant
 public import Keyspace
 
-/// A snapshot as it is written, by one worker at a time.
+/// A snapshot that is being written. Only one worker may use it at a time.
 ///
 /// ```swift
 /// let file = try SnapshotFile(disk, header)      // storage.db.new; starts: each log's position
@@ -99,8 +99,8 @@ extension Manifest {
             runs: [Run(number: header.epoch.number, salt: header.epoch.salt, logs: logs)])
     }
 
-    /// The logs in the directory that nothing needs any more, once this manifest is written. Their
-    /// removal may fail and needs no sync: the next start removes any that remain.
+    /// Lists the log files that are obsolete once this manifest is written. Their removal may fail
+    /// and needs no sync: the next start removes any that remain.
     public func unneeded(_ disk: any Disk) throws(DiskFailure) -> [String] {
         try disk.list(FileNames.logs).filter { name in
             guard let segment = FileNames.parse(name) else { return false }

@@ -1,14 +1,14 @@
 import Invariant
 
-/// Records of one shard on their way into a snapshot: as many as make a block.
+/// One block's worth of a shard's records, buffered for a snapshot.
 ///
-/// The shard only copies them here, some hundreds a turn. Whatever takes time (columns,
-/// compression, the file) is done by the worker that is handed the rows; then they are empty
-/// again and go back. Two per shard keep both busy.
+/// The shard only copies records here, a few hundred per turn. A worker does the slow part
+/// (columns, compression, writing) and returns the buffer empty. Each shard has two buffers, so
+/// that both threads stay busy.
 @safe
 public final class SnapshotRows: @unchecked Sendable {
-    /// The target size of a block before it is compressed. A walk's step may add more than that,
-    /// and so does a single large record.
+    /// The target size of a block before it is compressed. One scan step or a single large record
+    /// may exceed it.
     public static let bytesTarget = 256 << 10
     static let recordsTarget = 16_384
 
@@ -33,7 +33,6 @@ public final class SnapshotRows: @unchecked Sendable {
         fill >= SnapshotRows.bytesTarget || records >= SnapshotRows.recordsTarget
     }
 
-    /// Takes a record in.
     public func add(_ record: borrowing LogRecord) {
         invariant(records < SnapshotBlock.recordsMax, "rows were added to a block beyond its end")
         let count = record.encodedBytes
@@ -64,7 +63,7 @@ public final class SnapshotRows: @unchecked Sendable {
         capacity = larger
     }
 
-    /// The rows one after the other.
+    /// Calls `body` for each row, in order.
     func each(_ body: (borrowing LogRecord) -> Void) {
         var steps = unsafe RecordSteps(UnsafeRawBufferPointer(start: bytes, count: fill))
         while case .record(let record) = steps.next() { body(record) }

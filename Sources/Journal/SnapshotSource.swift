@@ -1,10 +1,11 @@
 import Keyspace
 
-/// A whole snapshot, as it is read. Blocks are independent: any number of threads may read.
+/// A complete snapshot, opened for reading. Blocks are independent, so any number of threads may
+/// read them.
 public struct SnapshotSource: Hashable, Sendable {
     public let header: SnapshotHeader
     public let footer: SnapshotFooter
-    /// Bytes of the file.
+    /// The file's size.
     public let bytes: Int
 
     /// Reads the header and the footer. An unfinished snapshot has no footer.
@@ -52,9 +53,9 @@ public struct SnapshotSource: Hashable, Sendable {
 
     /// Hands the records of one shard of `count` to `body`, tombstones too.
     ///
-    /// With the shard count it was written with, a block belongs to one shard. With another, each
-    /// shard's thread unpacks every block that may have something for it, and skips other shards'
-    /// records. Slots may be omitted unless `withSlots` is set.
+    /// If the shard count is unchanged, a block belongs to one shard. Otherwise each shard's thread
+    /// unpacks every block that may have something for it, and skips other shards' records. Slots
+    /// may be omitted unless `withSlots` is set.
     public func read(
         _ disk: any Disk, for shard: Int, of count: Int, withSlots: Bool = true,
         _ body: (borrowing LogRecord) -> Void
@@ -85,7 +86,7 @@ public struct SnapshotSource: Hashable, Sendable {
         }
     }
 
-    /// Brings a block's bytes into the reader.
+    /// Loads a block's bytes into the reader.
     func load(
         _ disk: any Disk, _ file: DiskFile, _ block: SnapshotFooter.Block,
         _ reader: inout SnapshotBlockReader

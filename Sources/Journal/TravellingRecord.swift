@@ -1,4 +1,4 @@
-/// Records on their way to another node, in the form that they have in a log.
+/// Encodes records for replication to another node, in the log's format.
 extension LogRecord {
     /// The encoded record.
     public var travelling: [UInt8] {

@@ -1,4 +1,4 @@
-/// A file as it is read from front to back: a piece of it in memory at a time.
+/// A buffered reader for reading a file from front to back.
 ///
 /// The buffer grows to the largest single read, which never exceeds the file's size. So a corrupt
 /// length cannot cause an allocation larger than the file.
@@ -36,7 +36,7 @@ struct Window: ~Copyable {
         disk.close(file)
     }
 
-    /// The bytes at an offset, good until the next call; nil where the file ends before.
+    /// Returns the bytes at an offset, valid until the next call; nil if the file is too short.
     @inline(__always)
     mutating func bytes(
         _ offset: Int, _ wanted: Int

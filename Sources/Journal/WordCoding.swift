@@ -47,7 +47,7 @@ struct WordCoding: ~Copyable {
     @inline(__always)
     private static func isLetter(_ byte: UInt8) -> Bool { (byte | 0x20) &- 97 < 26 }
 
-    /// Where the word that begins at a letter ends.
+    /// Returns the end of the word that begins at this letter.
     @inline(__always)
     private static func end(
         _ base: UnsafeRawPointer, _ from: Int, _ size: Int, _ hash: inout UInt64
@@ -142,7 +142,7 @@ struct WordCoding: ~Copyable {
         if listed.count > WordCoding.wordsMax {
             listed.removeLast(listed.count - WordCoding.wordsMax)
         }
-        // No byte becomes more than two.
+        // In the worst case, each input byte takes two coded bytes.
         room.need(2 + listed.count * (1 + WordCoding.wordBytesMax) + 4 + size * 2)
         let out = unsafe room.base
         unsafe out.put(UInt16(listed.count), at: 0)

@@ -1,10 +1,10 @@
-/// Who may see a record, and who may change it.
+/// Decides who may read a record and who may change it.
 ///
-/// This file is the only place that decides it, for every verb of every protocol. A table has two
-/// rules, an asker has a principal, rights, and perhaps a list of topics (`Grants`). The rules and
-/// the asker give an `OwnerSet`: whose records of the table are open to this asker. It is worked
-/// out when it is needed, from the rules as they are at that moment. No session, stream or message
-/// keeps one.
+/// This file is the only place that decides access, for every command of every protocol. A table
+/// has a read rule and a write rule. A caller (`Asker`) has a principal, rights, and perhaps a list
+/// of topics (`Grants`). Together they give an `OwnerSet`: the owners whose records the caller may
+/// access. The set is computed on demand from the current rules. No session, stream or message
+/// stores one.
 
 /// The principal and rights with which a command runs. Created when a credential is checked, and
 /// sent with each command to the key's shard.
@@ -23,18 +23,18 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
         /// May change ownerless records, and may read them even in tables with no explicit `read`
         /// rule. Redis clients that have not logged in write such records, often for sessions.
         @inlinable public static var ownerless: Rights { Rights(rawValue: 4) }
-        /// May write without a user: a Redis client on this machine.
+        /// May write without logging in. A Redis client on this machine has this right.
         @inlinable public static var writesAsNobody: Rights { Rights(rawValue: 8) }
         /// An API key without the scope `read`, or without `write`. It can still read public
         /// records.
         @inlinable public static var readsNothing: Rights { Rights(rawValue: 16) }
         @inlinable public static var writesNothing: Rights { Rights(rawValue: 32) }
-        /// A credential of the admin that may not administer the node.
+        /// Marks an admin's credential that may not administer the node.
         @inlinable public static var plain: Rights { Rights(rawValue: 64) }
     }
 
     public let principal: Principal
-    /// The credential's list of topics; 0: it has none.
+    /// The number of the credential's topic list; 0 if it has none.
     public let grants: GrantsNumber
     public let rights: Rights
 
@@ -55,29 +55,29 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
 
     @inlinable public var isSignedIn: Bool { principal != .anonymous }
     @inlinable public var isAdmin: Bool { rights.contains(.admin) }
-    /// May change the node itself: its tables, users and connections. An admin's credential that names
-    /// topics is for those topics only.
+    /// Whether the caller may change the node's tables, users and connections. An admin's
+    /// credential with a topic list is limited to those topics.
     @inlinable public var mayAdminister: Bool { isAdmin && grants == 0 }
 
-    /// Signed in, and no admin.
+    /// Whether the caller is signed in but may not administer the node.
     public var isOrdinaryUser: Bool { isSignedIn && !mayAdminister }
 
-    /// The same asker with further rights.
+    /// A copy of this caller with additional rights.
     @inlinable public func adding(_ more: Rights) -> Asker {
         Asker(principal, rights.union(more), grants: grants)
     }
 }
 
-/// The number of a list of topics. Equal lists have one number.
+/// Identifies a list of topics. Equal lists share one number.
 public typealias GrantsNumber = UInt32
 
 /// Who may read a table's records. The first case is the default.
 public enum ReadRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
-    /// Everybody, without a token.
+    /// Everybody may read, even without a token.
     case open
     /// Everybody who is signed in.
     case authenticated
-    /// Each user their own records.
+    /// Each user may read only their own records.
     case owner
     /// Clients whose token names the key.
     case granted
@@ -99,7 +99,7 @@ public enum WriteRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
 public struct TableRules: Hashable, Sendable, BitwiseCopyable {
     public var read: ReadRule
     public var write: WriteRule
-    /// The admin has set `read` for this very table, so it holds for records without an owner too.
+    /// The admin set `read` explicitly for this table, so the rule also covers ownerless records.
     public var isReadSet: Bool
 
     @inlinable
@@ -109,17 +109,17 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
         self.isReadSet = isReadSet
     }
 
-    /// The rules of a user's own space. The rules of tables do not open it to other users.
+    /// The rules of a user's private space. No table rule opens that space to other users.
     public static let ofOwnSpace = TableRules(read: .owner, write: .owner, isReadSet: true)
 
-    /// Whose records the asker may see.
+    /// The owners whose records the caller may read.
     @inlinable @inline(__always)
     public func reading(_ asker: Asker) -> OwnerSet {
         if read == .open { return isReadSet || asker.rights.contains(.ownerless) ? .all : .owned }
         return readingClosed(asker)
     }
 
-    /// Whether every record that the asker can read in the table is public. Only such lists are
+    /// Whether every record that the caller can read in the table is public. Only such lists are
     /// compressed.
     public func showsOnlyPublic(to asker: Asker) -> Bool {
         read == .open && reading(asker) == reading(.nobody)
@@ -141,7 +141,7 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
         return reach.narrowed(by: asker)
     }
 
-    /// Whose records the asker may change. `.nothing`: the asker may not create any either.
+    /// The owners whose records the caller may change. `.nothing` also forbids creating records.
     @inlinable
     public func writing(_ asker: Asker) -> OwnerSet {
         guard asker.isSignedIn else {
@@ -165,7 +165,7 @@ extension Asker {
     @inlinable var opensTopics: Bool { grants != 0 && rights.contains(.opensTopics) }
 }
 
-/// The owners whose records an asker may access in a table.
+/// The owners whose records a caller may access in a table.
 public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
     public let rawValue: UInt8
 
@@ -176,7 +176,8 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
     /// Records that nobody owns.
     @inlinable public static var ownerless: OwnerSet { OwnerSet(rawValue: 2) }
     @inlinable public static var others: OwnerSet { OwnerSet(rawValue: 4) }
-    /// Only keys that the asker's credential names. The caller has to check whether a key is one.
+    /// Limits access to the keys that the credential's topics match. The calling code checks each
+    /// key.
     @inlinable public static var onlyNamed: OwnerSet { OwnerSet(rawValue: 8) }
 
     @inlinable public static var owned: OwnerSet { OwnerSet(rawValue: 5) }
@@ -186,8 +187,8 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
         self == .nothing || asker.grants == 0 ? self : union(.onlyNamed)
     }
 
-    /// Whether a record of this owner is open to the asker. `isNamed` is evaluated only where it
-    /// matters: does the asker's credential name the key?
+    /// Whether the client may access a record of this owner. `isNamed` says whether the
+    /// credential's topics match the key, and is evaluated only if needed.
     @inlinable @inline(__always)
     public func covers(
         recordOf owner: Principal, for asker: Asker, isNamed: @autoclosure () -> Bool
@@ -198,7 +199,7 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
         return contains(whose) && admits(isNamed: isNamed())
     }
 
-    /// Whether the asker may learn if a record exists. `isNamed`: whether the credential names the
+    /// Whether the client may learn if a record exists. `isNamed`: whether the credential names the
     /// key, or a key that may be in the requested part of the table.
     @inlinable @inline(__always)
     public func admits(isNamed: @autoclosure () -> Bool) -> Bool {

@@ -20,7 +20,7 @@ struct Arena: ~Copyable {
         var live: UInt32
         /// Bytes filled. In a large record's first segment: the record's number of segments.
         var fill: UInt32
-        /// Links large records that died and whose memory is not all given back yet.
+        /// Links dead large records whose memory is not fully released yet.
         var next: UInt32
         var state: State
     }
@@ -48,24 +48,24 @@ struct Arena: ~Copyable {
     private var surviving = -1
     private var warm = InlineArray<2, Int>(repeating: -1)
     private var warmCount = 0
-    /// Large records that died in this call to the keyspace: they can still be read.
+    /// Large records freed during the current call to the keyspace. They can still be read.
     private var deadLarge: UInt32 = 0
-    /// Large records that died in earlier calls. Their memory is released incrementally.
+    /// Large records freed in earlier calls. Their memory is released incrementally.
     private var leavingLarge: UInt32 = 0
 
     /// Bytes of live blocks, large ones in whole pages.
     private(set) var live = 0
     private(set) var heldSegments = 0
     private(set) var largeBytes = 0
-    /// The segment being emptied, and how far the cleaner got.
+    /// The segment that the cleaner is emptying, and the cleaner's offset in it.
     private(set) var victim = -1
     private var victimOffset = 0
-    /// Whether nothing was written of late.
+    /// Whether there were no recent writes.
     var isQuiet = false
     /// Whether a new segment is prefaulted, because it is about to be filled.
     var fillsAhead = false
 
-    /// `table` is usable zeroed room for `segmentsMax` entries.
+    /// `table` must be writable, zeroed memory for `segmentsMax` entries.
     init(
         base: UnsafeMutableRawPointer, segmentBytes: Int, segmentsMax: Int,
         table: UnsafeMutableRawPointer
@@ -89,7 +89,7 @@ struct Arena: ~Copyable {
     /// The arena's resident memory, including garbage, open segments and warm segments.
     var residentBytes: Int { (heldSegments + warmCount) * segmentBytes + largeBytes }
 
-    /// Bytes held that belong to no live record and can't be written to either.
+    /// Resident bytes that belong to no live record and cannot be reused until they are cleaned.
     var garbage: Int {
         heldSegments * segmentBytes - (live - largeBytes) - room(writing) - room(surviving)
     }
@@ -120,7 +120,7 @@ struct Arena: ~Copyable {
 
     // MARK: Allocating and freeing
 
-    /// Whether a block fits into the segment that is written to.
+    /// Whether a block fits into the open segment.
     mutating func fits(_ bytes: Int) -> Bool { bytes <= largeFrom && room(writing) >= bytes }
 
     /// Whether a block can be written without exceeding `limit` resident bytes.
@@ -137,7 +137,7 @@ struct Arena: ~Copyable {
         return residentBytes + bytes <= limit
     }
 
-    /// Room for a block, or 0 when taking another segment would exceed `limit` resident bytes.
+    /// Allocates a block. Returns 0 if a new segment would exceed `limit` resident bytes.
     mutating func allocate(_ bytes: Int, surviving isSurvivor: Bool = false, limit: Int) -> Ref {
         if bytes > largeFrom { return allocateLarge(bytes, limit: limit) }
         var segment = isSurvivor ? surviving : writing
@@ -156,7 +156,7 @@ struct Arena: ~Copyable {
         return Ref(truncatingIfNeeded: (segment << shift + offset) >> 3)
     }
 
-    /// Whether a block can become longer where it is, within `limit` resident bytes.
+    /// Whether a block can grow in place without exceeding `limit` resident bytes.
     func canExtend(_ ref: Ref, from old: Int, to new: Int, limit: Int) -> Bool {
         if new == old { return true }
         let segment = (Int(ref) << 3) >> shift
@@ -207,7 +207,7 @@ struct Arena: ~Copyable {
         record.markDead()
     }
 
-    /// The block at `ref` was rewritten shorter; what is left over becomes garbage.
+    /// Records that the block at `ref` has shrunk. The unused rest becomes garbage.
     mutating func shrink(_ ref: Ref, from old: Int, to new: Int) {
         guard new < old else { return }
         let segment = (Int(ref) << 3) >> shift
@@ -233,11 +233,11 @@ struct Arena: ~Copyable {
         }
     }
 
-    /// Whether there is memory of large records to give back.
+    /// Whether dead large records still hold memory to release.
     var holdsDeadLarge: Bool { leavingLarge != 0 }
 
-    /// Gives back at most `budget` bytes of large records that died. The kernel takes some
-    /// milliseconds for a hundred megabytes, and a shard must not wait for them in one go.
+    /// Releases at most `budget` bytes of dead large records. The kernel needs milliseconds for a
+    /// hundred megabytes, which would stall the shard.
     mutating func giveBackLarge(_ budget: Int) {
         var left = budget
         while leavingLarge != 0, left > 0 {
@@ -261,7 +261,7 @@ struct Arena: ~Copyable {
         }
     }
 
-    /// Chooses the emptiest closed segment; false when none would be worth the work.
+    /// Chooses the emptiest closed segment for cleaning. Returns false if none is worth cleaning.
     mutating func chooseVictim() -> Bool {
         var best = -1
         var least = UInt32(segmentBytes - segmentBytes / 16)
@@ -277,8 +277,8 @@ struct Arena: ~Copyable {
         return best >= 0
     }
 
-    /// Returns the victim's next live block (ref 0 if none was found) and the bytes skipped to find
-    /// it, which are never much more than `budget`.
+    /// Returns the next live block of the segment being cleaned (ref 0 if none was found), and the
+    /// bytes skipped to find it. It skips little more than `budget` bytes.
     mutating func nextSurvivor(budget: Int) -> (ref: Ref, passed: Int) {
         let end = Int(unsafe segments[victim].fill)
         if unsafe segments[victim].live == 0 { victimOffset = end }
@@ -295,7 +295,7 @@ struct Arena: ~Copyable {
         return (0, passed)
     }
 
-    /// Steps back over a survivor that could not be moved, so `nextSurvivor` returns it again.
+    /// Steps back over a live block that could not be moved, so `nextSurvivor` returns it again.
     mutating func stepBack(over bytes: Int) { victimOffset -= bytes }
 
     var isVictimEmpty: Bool { victimOffset >= Int(unsafe segments[victim].fill) }
@@ -341,7 +341,8 @@ struct Arena: ~Copyable {
             live: 0, fill: 0, next: 0, state: isWarm ? .freeWarm : .free)
     }
 
-    /// A warm segment is about to be part of a large record, which counts its own pages.
+    /// Removes a segment from the reuse cache, because a large record will use it and counts its
+    /// own pages.
     private mutating func cool(_ segment: Int) {
         for place in 0..<warmCount where warm[place] == segment {
             warmCount -= 1
@@ -351,8 +352,8 @@ struct Arena: ~Copyable {
         unsafe Region.giveBack(base + segment << shift, segmentBytes)
     }
 
-    /// The first of `run` free segments in a row, opening new ones at the end if need be; -1 when
-    /// the address space is full.
+    /// Finds `run` consecutive free segments and returns the first. Opens new segments at the end
+    /// if needed. Returns -1 if the address space is full.
     private mutating func firstFree(run: Int) -> Int {
         var found = 0
         var segment = lowestFree

@@ -27,14 +27,15 @@ extension Keyspace {
     }
 
     /// How many bytes cleaning should free before a change. A long value usually grows in place; if
-    /// it cannot, it asks for room again.
+    /// it cannot, the write requests room again.
     func roomExpected(_ splice: ListSplice, before: Int) -> Int {
         let inserted = unsafe splice.inserted.count
         return Record.fixedBytes + 32 + Key.bytesMax + inserted
             + (before > arena.largeFrom ? 0 : before)
     }
 
-    /// The record with the change made, in place or elsewhere; nil when there is no memory for it.
+    /// Applies the splice, in place or in a new block. Returns the record, or nil if memory is
+    /// short.
     mutating func makeBytes(
         _ splice: ListSplice, _ head: Record.Head, _ key: Key, over ref: Ref, _ live: Record
     ) -> Record? {
@@ -43,7 +44,8 @@ extension Keyspace {
         let count = live.valueCount + growth
         let old = live.blockBytes
         let new = unsafe head.blockBytes(key.bytes.count, count)
-        // A record that was written once has no room for a second stamp.
+        // A record that was never updated has no creation stamp field, so it cannot change in
+        // place.
         let mayStay = growth >= 0 && live.has(Record.Flag.created)
         // Cleaning frees memory that this call's changes point to, so it must run before the first
         // change. It moves no large block, so `live` stays valid.

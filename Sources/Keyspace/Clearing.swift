@@ -9,7 +9,7 @@ struct Clearing {
     var count: Int
 }
 
-/// Deleting all records of a table in a moment, however many there are.
+/// Clears a table in constant time. Its records are removed later, in the background.
 ///
 /// Until a record is removed, every lookup treats it as absent. A write to its key removes it first, as
 /// it does with an expired record. So versions continue, and the deletion is published before the write.
@@ -28,7 +28,7 @@ extension Keyspace {
         isClearing = true
     }
 
-    /// The number of clearings still in progress.
+    /// The number of cleared tables whose records are still being removed.
     public var clearingsCount: Int { clearings.count }
 
     /// Removes up to `budget` records of the oldest clearing. Returns true if that clearing is
@@ -57,7 +57,7 @@ extension Keyspace {
         return true
     }
 
-    /// Deletes a record without a check of its owner, and notes the change.
+    /// Deletes a record without checking its owner, and records the change.
     mutating func takeOut(_ ref: Ref, _ hash: UInt64, at now: Int64) {
         let stamp = clock.next(at: now)
         let version = min(records[ref].version + 1, Record.versionMax)
@@ -65,11 +65,12 @@ extension Keyspace {
         note(.deleted, tombstone, version: version, stamp: stamp)
     }
 
-    /// Drops the records that a clearing had not yet removed when its run ended. Logs nothing,
-    /// because the files already record the clearing. `isMeant` selects the records that it covers.
+    /// Drops the records of a cleared table that were not yet removed when the node stopped. Logs
+    /// nothing, because the files already record the clearing. `isMeant` selects the records that
+    /// it covers.
     ///
-    /// In a cluster they leave tombstones for the other nodes. These have the clearing's stamp, so
-    /// they spare the writes that were made while this node was away.
+    /// In a cluster the records leave tombstones for the other nodes. The tombstones have the
+    /// clearing's stamp, so they do not override writes made while this node was offline.
     public mutating func resumeClearing(
         _ table: TableNumber, upTo stamp: Stamp, _ isMeant: (Record) -> Bool
     ) {
@@ -93,7 +94,7 @@ extension Keyspace {
 }
 
 extension [Clearing] {
-    /// The clearing that a record belongs to: the earliest that came after it.
+    /// The index of the earliest clearing of the record's table that happened after its last write.
     @inline(never)
     func place(of record: Record) -> Int? {
         firstIndex { $0.table == record.table && record.stamp <= $0.upTo }

@@ -16,15 +16,15 @@ public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
 
 /// Names a record: its table, its key and their hash.
 ///
-/// The bytes are the caller's and have to stay valid for the call they are handed to. The hash
-/// comes from `KeyHash`, so that a pipeline can prefetch its records and no key is hashed twice.
+/// The caller owns the bytes and must keep them valid during the call. The hash comes from
+/// `KeyHash`, so that a pipeline can prefetch its records and no key is hashed twice.
 @safe
 public struct Key {
     public var table: TableNumber
     public var hash: UInt64
     public var bytes: UnsafeRawBufferPointer
 
-    /// CONTRACT: 1-1024 bytes.
+    /// A key has 1 to 1024 bytes (see CONTRACT).
     public static let bytesMax = 1024
 
     @inlinable @inline(__always)
@@ -74,7 +74,7 @@ public enum Expiry: Equatable, Sendable, BitwiseCopyable {
     case at(Int64)
 }
 
-/// What has to hold for a write to be carried out.
+/// The precondition of a write.
 public enum Condition: Equatable, Sendable, BitwiseCopyable {
     case none
     /// There is no record (`If-None-Match: *`, NX).
@@ -87,7 +87,7 @@ public enum Condition: Equatable, Sendable, BitwiseCopyable {
     case exactly(UInt64, Stamp)
 }
 
-/// What a protocol asks of the shard that owns a key: plain data, made from bytes.
+/// A request to the shard that owns a key. It is plain data, independent of the protocol.
 ///
 /// PATCH, INCR, APPEND and their like are a `get` and a `put` in the same turn of the shard:
 /// nothing runs between the two calls.
@@ -96,17 +96,18 @@ public struct Command {
     public enum Kind: UInt8, Sendable {
         /// Reads a record.
         case get
-        /// Writes a value, making the record or overwriting it.
+        /// Creates or overwrites a record.
         case put
         /// Deletes a record.
         case delete
-        /// Gives a record another expiry and leaves its value alone.
+        /// Changes a record's expiry and keeps its value.
         case expire
         /// Marks a record as used without reading it (TOUCH).
         case touch
-        /// Changes a part of a list, or of bytes where `value.kind` says so; see `ListSplice`.
+        /// Changes part of a list or of a byte value, depending on `value.kind`; see `ListSplice`.
         case splice
-        /// Counts a table's records; the reply's `number`. The key's bytes don't matter.
+        /// Counts a table's records and returns the count in `Reply.number`. The key's bytes are
+        /// ignored.
         case count
     }
 
@@ -114,7 +115,7 @@ public struct Command {
     public var key: Key
     /// The owner of a record that the command creates.
     public var principal: Principal
-    /// Whose records the command may change, as given by `TableRules.writing`.
+    /// The owners whose records the command may change, from `TableRules.writing`.
     public var reach: OwnerSet
     public var value: Value
     public var expiry: Expiry
@@ -138,11 +139,11 @@ public struct Command {
     }
 }
 
-/// The number of a logged change in its shard's sequence. A reply to a write, and the change
-/// itself, leave only when the journal says that their position is safe. 0 precedes all positions.
+/// The number of a logged change in its shard's sequence. A write's reply and its event are sent
+/// only once the journal reports that position as safe. 0 precedes all positions.
 public typealias CommitPosition = UInt64
 
-/// What a shard answers: plain data.
+/// A shard's result for a command, as plain data.
 @safe
 public struct Reply {
     public enum Status: UInt8, Sendable {
@@ -162,7 +163,7 @@ public struct Reply {
         case conditionFailed
         /// The memory limit is reached and nothing may or could be evicted (507, `-OOM`).
         case outOfMemory
-        /// The record's owner would have more than the quota allows (507, `-OOM`).
+        /// The write would exceed the quota of the record's owner (507, `-OOM`).
         case overQuota
         /// The key or the value is longer than can be stored.
         case tooLarge
@@ -171,11 +172,11 @@ public struct Reply {
         case unwritable
     }
 
-    /// The answer to a write that the log has no place for.
+    /// The reply to a write that the log cannot accept.
     public static var unwritable: Reply { Reply(.unwritable) }
 
     public var status: Status
-    /// Good until the next call that changes the keyspace.
+    /// Valid until the next call that changes the keyspace.
     public var record: Record?
     /// For a write: its position in the log.
     public var position: CommitPosition

@@ -11,7 +11,7 @@ extension Keyspace {
         return try Keyspace.make(small)
     }
 
-    /// The key's record or tombstone, even if its time is over.
+    /// The key's record or tombstone, even if it has expired.
     public mutating func lastVersion(of key: Key) -> Record? {
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
         guard ref != 0 else { return nil }

@@ -3,10 +3,10 @@ import Invariant
 /// Schedules record expiries: a hierarchical timing wheel of doubly linked lists whose links are
 /// stored in the records.
 ///
-/// A record with an expiry stands in exactly one list, so overwriting a key with a new expiry a
-/// million times leaves nothing behind, and a million records due in the same second are one list
-/// that is worked off a few at a time. Four levels of 256 lists: ticks of 16 ms, then 4 s, 17 min
-/// and 3 days; a record due in more than two years waits in the last list and is rescheduled later.
+/// A record with an expiry is in exactly one list, so changing its expiry leaves no stale entries.
+/// A million records due at once share one list, which is processed a few records at a time. Four
+/// levels of 256 lists: ticks of 16 ms, then 4 s, 17 min and 3 days; a record due in more than two
+/// years waits in the last list and is rescheduled later.
 @safe
 struct ExpiryWheel: ~Copyable {
     static let tickShift: Int64 = 4
@@ -14,7 +14,7 @@ struct ExpiryWheel: ~Copyable {
     static let listsPerLevel = 256
 
     private let heads: UnsafeMutablePointer<Ref>
-    /// The tick being worked off; everything before it is done.
+    /// The tick being processed. All earlier ticks are done.
     private(set) var tick: Int64 = 0
     private(set) var count = 0
 
@@ -76,8 +76,8 @@ struct ExpiryWheel: ~Copyable {
 
     // MARK: Processing due records
 
-    /// The next record that is due, still linked: the caller takes it out. 0 when there is none
-    /// or the budget of steps is used up.
+    /// Returns the next expired record. It is still linked, and the caller removes it. Returns 0 if
+    /// there is none or the step budget is used up.
     ///
     /// If the clock steps back, so does the wheel. Lists are then visited too early, never too
     /// late. A record that is not yet due is moved to its proper list.
@@ -109,8 +109,8 @@ struct ExpiryWheel: ~Copyable {
         return 0
     }
 
-    /// When to look again, in milliseconds: at or a little before the next record falls due.
-    /// nil when none ever will.
+    /// When to call `due` again, in milliseconds: at or shortly before the next expiry. nil if no
+    /// record has an expiry.
     var nextDueMs: Int64? {
         guard count > 0 else { return nil }
         var earliest = Int64.max

@@ -1,7 +1,7 @@
 internal import CKeyspace
 import Invariant
 
-/// From a key's hash to its record: an extendible hash table whose segments are single pages.
+/// Maps a key's hash to its record. It is an extendible hash table whose segments are single pages.
 ///
 /// The top bits of the hash choose a page through a directory of page numbers; within the page,
 /// 64 buckets of one cache line hold twelve one-byte tags and twelve refs each, so a lookup
@@ -21,9 +21,9 @@ struct Index: ~Copyable {
     static let slotsPerBucket = 12
     /// A page splits at 90 % of its 768 slots: beyond, runs of full buckets get long.
     static let splitAt = 691
-    /// Two halves of a split page are joined when they would fill two thirds of a page.
+    /// The two halves of a split page merge again when together they fill two thirds of a page.
     static let joinAt = 512
-    /// The directory's bound: 2^26 pages hold more records than a `Ref` can name.
+    /// The directory's maximum depth. 2^26 pages hold more records than a `Ref` can address.
     static let depthMax = 26
 
     let pagesBase: UnsafeMutableRawPointer
@@ -151,7 +151,7 @@ struct Index: ~Copyable {
         }
     }
 
-    /// Adds a record that is not there yet; its page may split first.
+    /// Inserts a record that is not in the index yet. Its page may split first.
     mutating func insert(_ hash: UInt64, _ ref: Ref, _ pages: inout Pages) {
         while unsafe Index.filled(page(of: hash)) >= Index.splitAt { split(hash, &pages) }
         unsafe Index.place(page(of: hash), hash, ref)
@@ -191,11 +191,11 @@ struct Index: ~Copyable {
 
     // MARK: Walking
 
-    /// How many records ahead a walk prefetches.
+    /// How many records ahead a scan prefetches.
     private static let fetchedAhead = 6
 
-    /// Visits every record of the page that `cursor` falls into and moves the cursor to the
-    /// first hash behind it; false when that was the last page.
+    /// Visits every record of the page that `cursor` falls into and moves the cursor to the first
+    /// hash after that page. Returns false after the last page.
     ///
     /// Pages that split or join between two steps never hide a record from a walk; joined ones
     /// may be visited twice.
@@ -219,8 +219,8 @@ struct Index: ~Copyable {
         return !end.overflow
     }
 
-    /// Checks each page's counts against what is in it and answers how many pages there are; for
-    /// the audit.
+    /// Checks each page's counts against its contents and returns the number of pages. For the
+    /// audit.
     func audit() -> Int {
         var pageCount = 0
         var cursor: UInt64 = 0

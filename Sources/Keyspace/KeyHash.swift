@@ -9,8 +9,8 @@ public struct KeyHash: Sendable, BitwiseCopyable {
     @usableFromInline let secret1: UInt64
     @usableFromInline let secret2: UInt64
 
-    /// Every shard of a node has to be given the same seed: the hash is computed where the
-    /// request arrives and used where the record lives.
+    /// All shards of a node must use the same seed, because one shard hashes a key and another
+    /// looks it up.
     public init(seed: UInt64) {
         var state = seed
         func draw() -> UInt64 {

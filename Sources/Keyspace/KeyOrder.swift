@@ -37,7 +37,7 @@ struct KeyOrder {
         let bits = UInt64(skip * 8)
         for place in entries.indices {
             let more = unsafe entries[place].more
-            // A shift by the whole width leaves nothing.
+            // If `bits` is 0, Swift's shift by 64 gives 0, as needed here.
             unsafe entries[place].head = entries[place].head << bits | more >> (64 - bits)
         }
         unsafe sortByHeads(entries, shift: 56)
@@ -103,7 +103,7 @@ struct KeyOrder {
 
     private func keyCount(_ entry: Entry) -> Int { records[entry.ref].keyCount }
 
-    /// Sorts by the byte of the head at `shift` and those below it; those above are the same.
+    /// Sorts by the head's byte at `shift` and all lower bytes. The higher bytes are already equal.
     private func sortByHeads(_ entries: UnsafeMutableBufferPointer<Entry>, shift start: UInt64) {
         var shift = start
         while entries.count > KeyOrder.fewMax {

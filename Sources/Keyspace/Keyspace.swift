@@ -8,7 +8,7 @@ public enum Eviction: UInt8, Sendable {
     case lru
 }
 
-/// The address space a shard asks for was refused; `description` gives the remedy.
+/// The kernel refused a shard's address space reservation. `description` gives the remedy.
 public struct ReservationRefused: Error, CustomStringConvertible {
     public let bytes: Int
     public let errno: Int32
@@ -19,8 +19,8 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     }
 }
 
-/// One shard's records: every table's, found by key, listed in order, with owners, versions,
-/// stamps and expiries, within a limit of memory.
+/// Stores one shard's records of all tables, within a memory limit. It supports lookup by key and
+/// listing in key order. Records have owners, versions, stamps and expiries.
 ///
 /// It does no I/O, reads no clock and draws no randomness: time (milliseconds since 1970) and a
 /// seed are arguments, so a test or a simulation can drive it through a year in a second. It is
@@ -43,21 +43,20 @@ public struct Keyspace: ~Copyable {
         /// The shard's total memory limit; 0 is no limit.
         public var memoryBytesMax = 0
         public var eviction = Eviction.none
-        /// The same for all shards of a node; nil: nothing is counted by owner.
+        /// The per-owner quota, shared by all shards of a node; nil if there is none.
         public var quota: Quota?
-        /// Tables with a smaller number are the node's own (accounts, rules). Their records are never
-        /// evicted, and at the memory limit there is some room left for them.
+        /// Tables with a smaller number are the node's own (accounts, rules). Their records are
+        /// never evicted, and some memory is reserved for them.
         public var ownTables: TableNumber = 0
         /// A power of two, at least 4 KiB. Small ones are for tests: they make the cleaner work.
         public var segmentBytes = 256 << 10
-        /// Address space for records, a multiple of the segment; half as much again is taken for
-        /// the index and listings. 32 GiB is what a `Ref` can name.
+        /// The address space for records, a multiple of the segment size. The index and listings
+        /// reserve 50% more. A `Ref` can address at most 32 GiB.
         public var addressBytes = 32 << 30
-        /// How many deleted keys have their versions remembered: 16 Ki of them with short keys
-        /// take about 1.3 MiB.
+        /// The most tombstones that are kept. With short keys, 16 Ki of them take about 1.3 MiB.
         public var tombstonesMax = 16_384
-        /// How long a tombstone is kept: longer than a node may be offline and still bring back old
-        /// writes by itself.
+        /// How long a tombstone is kept. It must outlast a node's time offline, or that node could
+        /// bring back deleted records.
         public var tombstoneLifeMs: Int64 = 24 * 3_600_000
 
         public init(seed: UInt64) { self.seed = seed }
@@ -65,9 +64,9 @@ public struct Keyspace: ~Copyable {
 
     /// A value's length is kept in 32 bits; Redis has the same limit for a string.
     public static let valueBytesMax = 512 << 20
-    /// Records one call may evict or expire at most, about two milliseconds' work.
+    /// The most records that one call may evict or expire: about two milliseconds of work.
     public static let removalsPerCallMax = 2048
-    /// Bytes of large records that died which `tend` gives back to the kernel in one call.
+    /// The most bytes of dead large records that one `tend` call returns to the kernel.
     static let givenBackPerCallMax = 2 << 20
     /// The most bytes that cleaning moves in one call, unless memory pressure forces more.
     static let cleaningPerCallMax = 256 << 10
@@ -82,7 +81,7 @@ public struct Keyspace: ~Copyable {
         /// Records with an expiry, and the sum of their expiry times in seconds since 1970.
         var expiring = 0
         var endsSum: Int64 = 0
-        /// Its records are never evicted.
+        /// The table's records are never evicted.
         var isKept = false
     }
 
@@ -95,7 +94,7 @@ public struct Keyspace: ~Copyable {
     var wheel = ExpiryWheel()
     var tombstones: Tombstones
     var tombstoneLifeMs: Int64
-    /// The longest value that a write may leave. It is shorter in a cluster.
+    /// The maximum length of a value after a write. The limit is lower in a cluster.
     var writtenBytesMax = Keyspace.valueBytesMax
     public internal(set) var clock: HybridClock
     /// The position of the last logged change.
@@ -104,15 +103,15 @@ public struct Keyspace: ~Copyable {
     var tablesCapacity = 8
     private let changes: UnsafeMutablePointer<Change>
     public private(set) var changeCount = 0
-    /// The last change of a part of a list. The bytes are good as long as those of the command.
+    /// The most recent splice. Its bytes are valid as long as those of the command.
     public internal(set) var spliced = SplicedChange.none
     /// Live records of all tables.
     public internal(set) var count = 0
-    /// Tables that were cleared and still have records to take out, in the order of their stamps.
+    /// Cleared tables that still have records to remove, in stamp order.
     var clearings: [Clearing] = []
     /// Whether a clearing is in progress. Every lookup checks this.
     var isClearing = false
-    /// Bytes the cleaner owes for what was written and freed since it last ran.
+    /// The bytes that the cleaner should move next. Writes and deletions increase this number.
     var cleaningDebt = 0
     /// The cleaner found no segment worth emptying, or none to move records to.
     var isCleanerStuck = false
@@ -120,7 +119,7 @@ public struct Keyspace: ~Copyable {
     var isLoading = false
     /// Existing records are being restored. They must all fit, so the memory limit refuses nothing.
     var isRestoring = false
-    /// Startup has loaded more than the limit, and the shard may not be below it yet.
+    /// Startup loaded more than the memory limit, and the shard may still be above the limit.
     var isOverfull = false
     /// The entries from which the listings are built after loading.
     var arrivals = Arrivals(most: 0)
@@ -131,7 +130,7 @@ public struct Keyspace: ~Copyable {
     var bytesSinceRecency = 0
     let tracksRecency: Bool
     var random: UInt64
-    /// Where small collections are changed.
+    /// The scratch buffer for editing small collections.
     var members = MemberBuffer()
     /// Behind a pointer, so that a copy of the keyspace retains nothing of it.
     let fieldSchedule: UnsafeMutablePointer<FieldSchedule>
@@ -154,7 +153,7 @@ public struct Keyspace: ~Copyable {
         return unsafe Keyspace(settings, layout, base)
     }
 
-    /// Where the parts lie in the reserved address space.
+    /// The offsets of the keyspace's parts in the reserved address space.
     private struct Layout {
         let segments: Int
         let pages: Int
@@ -208,7 +207,7 @@ public struct Keyspace: ~Copyable {
 
     // MARK: Reading
 
-    /// The record of a key, if it is there now.
+    /// Returns the key's record, if it exists and has not expired.
     ///
     /// Here and below, read-only methods on the request path are `mutating`, because a non-mutating
     /// call copies the whole keyspace (docs/compiler-workarounds.md).
@@ -264,7 +263,7 @@ public struct Keyspace: ~Copyable {
         FetchedRecord(ref: index.fetchRecord(hash))
     }
 
-    /// How many live records a table has; expired ones count until they are taken out.
+    /// The number of live records in a table. Expired records count until they are removed.
     public mutating func count(of table: TableNumber) -> Int {
         Int(table) < tablesCapacity ? unsafe tables[Int(table)].count : 0
     }
@@ -278,7 +277,7 @@ public struct Keyspace: ~Copyable {
 
     static let endsSecondsMax: Int64 = 1 << 40
 
-    /// Whether a table is the node's own.
+    /// Whether a table is internal to the node, such as the table of accounts.
     @inline(__always)
     func isOwn(_ table: TableNumber) -> Bool { table < settings.ownTables }
 

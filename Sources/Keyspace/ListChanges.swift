@@ -1,15 +1,16 @@
 import Glibc
 import Invariant
 
-/// A change of a part of a value: a range of bytes is replaced by others. In a list, both consist
-/// of whole elements.
+/// A change to part of a value: it replaces a range of bytes. In a list, the old and the new bytes
+/// are whole elements.
 @safe
 public struct ListSplice {
     public var place: Int
     public var removed: Int
-    /// Elements as `ListForm.write` makes them; not in the arena.
+    /// The new bytes, which must not lie in the arena. List elements are encoded by
+    /// `ListForm.write`.
     public var inserted: UnsafeRawBufferPointer
-    /// By how many elements a list grows; negative: shrinks.
+    /// The change in the list's element count; negative if the list shrinks.
     public var countChange: Int
 
     @inlinable
@@ -47,9 +48,8 @@ public struct SplicedChange {
 
 /// Lists are changed in place where that is possible.
 extension Keyspace {
-    /// Carries out `command.splice` on the key's list, making one where there is none; a list that
-    /// loses its last element is deleted. The key has no other kind of value: the caller has
-    /// checked.
+    /// Applies `command.splice` to the key's list. Creates a missing list, and deletes a list that
+    /// loses its last element. The caller has checked that the key holds no other kind of value.
     mutating func splice(_ command: borrowing Command, at now: Int64) -> Reply {
         let splice = command.splice
         let keyCount = unsafe command.key.bytes.count
@@ -134,7 +134,7 @@ extension Keyspace {
         return .taken
     }
 
-    /// The list with the change made, in place or elsewhere; nil when there is no memory for it.
+    /// Applies the splice, in place or in a new block. Returns the list, or nil if memory is short.
     private mutating func make(
         _ splice: ListSplice, _ head: Record.Head, _ key: Key, over ref: Ref, _ live: Record?
     ) -> Record? {
@@ -149,8 +149,8 @@ extension Keyspace {
         return rebuild(splice, head, key, over: ref, live)
     }
 
-    /// Makes the change in the value's own block, moving the side that is shorter. False: there is
-    /// no room, or far too much.
+    /// Applies the splice in place by moving the shorter side. Returns false if the block is too
+    /// small, or would be mostly empty.
     private func shift(_ record: Record, _ splice: ListSplice) -> Bool {
         let form = unsafe ListForm(record.value)
         let inserted = unsafe splice.inserted.count
@@ -173,7 +173,7 @@ extension Keyspace {
             let from = form.front + head + splice.removed
             unsafe memmove(start + from + growth, start + from, tail)
         } else {
-            // All elements have to move. That pays off only if it leaves room for many more.
+            // All elements must move. That pays off only if enough spare room remains afterwards.
             let spare = capacity - ListForm.headBytes - used
             guard spare >= max(used / 4, 1) else { return false }
             front = ListForm.headBytes + spare / 2
@@ -196,7 +196,7 @@ extension Keyspace {
         return true
     }
 
-    /// Writes the list anew, with room at the end that grows.
+    /// Rewrites the list, with spare room at the end that grows.
     private mutating func rebuild(
         _ splice: ListSplice, _ head: Record.Head, _ key: Key, over ref: Ref, _ live: Record?
     ) -> Record? {

@@ -63,7 +63,7 @@ public struct ListForm {
 
     // MARK: Reading. Places count bytes from the first element on.
 
-    /// The element at a place, and the place after it.
+    /// The element at an offset, and the offset of the next element.
     @inline(__always)
     public func element(at place: Int) -> (bytes: UnsafeRawBufferPointer, next: Int) {
         invariant(place >= 0 && place < used, "an element outside of its list")
@@ -81,20 +81,20 @@ public struct ListForm {
         return unsafe (bytes, at + length + Self.lengthBytes(length) - front)
     }
 
-    /// Copies the elements between two places.
+    /// Copies the elements between two offsets.
     public func copy(_ places: Range<Int>, to target: UnsafeMutableRawBufferPointer) {
         let from = front + places.lowerBound
         unsafe target.copyMemory(
             from: UnsafeRawBufferPointer(rebasing: value[from..<(from + places.count)]))
     }
 
-    /// Adds the elements between two places to `elements`.
+    /// Appends the elements between two offsets to `elements`.
     public func append(_ places: Range<Int>, to elements: inout [UInt8]) {
         let from = front + places.lowerBound
         unsafe elements.append(contentsOf: value[from..<(from + places.count)])
     }
 
-    /// Where the element that ends at a place begins.
+    /// The start offset of the element that ends at `end`.
     @inline(__always)
     public func place(before end: Int) -> Int {
         invariant(end > 0 && end <= used, "an element outside of its list")
@@ -169,7 +169,7 @@ public struct ListForm {
         return come - gone == splice.countChange && count + splice.countChange > 0
     }
 
-    /// Elements alone, without a head before them.
+    /// A view of bare elements, without a list header.
     public init(elements: UnsafeRawBufferPointer) {
         unsafe value = unsafe elements
         count = 0
@@ -192,7 +192,7 @@ public struct ListForm {
     @usableFromInline
     static func _lengthBytes(_ length: Int) -> Int { lengthBytes(length) }
 
-    /// Writes an element and answers how many bytes it took. There has to be room.
+    /// Writes an element and returns its encoded size. The caller must ensure that it fits.
     @discardableResult
     public static func write(
         _ element: UnsafeRawBufferPointer, to target: UnsafeMutableRawBufferPointer, at start: Int

@@ -1,12 +1,12 @@
 import Glibc
 import Invariant
 
-/// A place between two elements of a list. A walk over a long list can be interrupted there and go on
-/// later, as long as the list is the same.
+/// A position between two elements of a list. A scan of a long list can pause there and resume
+/// later, if the list has not changed.
 public struct ListCursor: BitwiseCopyable, Sendable {
-    /// In bytes from the first element on.
+    /// The byte offset from the first element.
     public var place: Int
-    /// How many elements lie before it.
+    /// The number of elements before this position.
     public var index: Int
 
     public init(place: Int, index: Int) {
@@ -15,12 +15,12 @@ public struct ListCursor: BitwiseCopyable, Sendable {
     }
 }
 
-/// Walking over a list, a limited number of elements at a time.
+/// Iterates over a list, a limited number of elements at a time.
 extension ListForm {
     public var start: ListCursor { ListCursor(place: 0, index: 0) }
     public var end: ListCursor { ListCursor(place: used, index: count) }
 
-    /// The end of the list from which an element is nearer.
+    /// A cursor at the end of the list that is nearer to `index`.
     public func nearerEnd(to index: Int) -> ListCursor { index <= count / 2 ? start : end }
 
     /// Moves a cursor at most `steps` elements towards an index. Returns true if it has arrived.

@@ -10,8 +10,8 @@ import Invariant
 /// to be found by its key and replaced.
 ///
 /// Reading a key is a cache miss, so inner blocks carry the eight bytes that tell their children
-/// apart: those behind the prefix that all their keys share (`skip` bytes long). Searching one
-/// reads one key to check the prefix, and others only where eight bytes don't decide.
+/// apart: those after the prefix that all their keys share (`skip` bytes long). Searching one reads
+/// one key to check the prefix, and others only where eight bytes don't decide.
 ///
 /// ```
 /// block:  count u16 · level u8 · unused u8 · skip u16 · unused u16
@@ -24,10 +24,11 @@ struct Listing {
     /// Two neighbouring blocks merge if together they fill less than three quarters of a block.
     static let leafJoin = 96
     static let innerJoin = 24
-    /// Inner blocks keep six children or more each: 12 levels are more than refs can fill.
+    /// Each inner block has at least six children, so 12 levels hold more records than a `Ref` can
+    /// address.
     static let levelsMax = 12
 
-    /// The path from the root to a place in a leaf: at each level a block and a position in it.
+    /// The path from the root to a leaf entry: a block and a position for each level.
     private struct Path {
         var blocks = InlineArray<12, UInt32>(repeating: 0)
         var places = InlineArray<12, Int>(repeating: 0)
@@ -37,7 +38,7 @@ struct Listing {
     /// The root block; 0 for an empty table.
     private(set) var root: UInt32 = 0
 
-    /// The blocks an insertion may need at most: one a level and a new root.
+    /// The most blocks that an insertion needs: one per level, and a new root.
     static let pagesForInsertion = levelsMax + 1
 
     // MARK: Changing
@@ -115,8 +116,8 @@ struct Listing {
         root = blocks.first ?? 0
     }
 
-    /// Leaves room for a few more: where every block is full, the next records would split nearly
-    /// all of them.
+    /// Leaves keep some spare room. If all were full, the next insertions would split nearly all of
+    /// them.
     private static let leafFill = 112
     private static let innerFill = 28
 
@@ -142,7 +143,7 @@ struct Listing {
         }
     }
 
-    /// A record in or below a block: it tells whose listing the block belongs to.
+    /// Returns a record in or below a block. That record identifies the table that owns the block.
     static func firstRecord(_ block: UInt32, _ pages: borrowing Pages) -> Ref {
         Block(block, pages).first
     }
@@ -200,8 +201,8 @@ struct Listing {
         return (leaf.ref(place), place + 1 == leaf.count)
     }
 
-    /// Walks the tree, checks its order, its counts and its first records, visits every ref and
-    /// answers how many blocks there are.
+    /// Checks the tree's order, counts and first records. Visits every ref and returns the number
+    /// of blocks.
     func audit(
         _ records: RecordSpace, _ pages: borrowing Pages, _ visit: (Ref) -> Void
     ) -> Int {
@@ -377,7 +378,7 @@ struct Listing {
                 }
             }
             level += 1
-            // The first child of a block may be another one now.
+            // A block's first record may have changed, so update its ancestors.
             var above = level
             while above + 1 < path.height {
                 let child = Block(path.blocks[above], pages)
@@ -500,7 +501,7 @@ private struct Block {
         return -1
     }
 
-    /// The first place whose key is not before `key`.
+    /// The first position whose key is not less than `key`.
     func lowerBound(_ key: UnsafeRawBufferPointer, _ records: RecordSpace) -> Int {
         var low = 0
         var high = count
@@ -664,7 +665,7 @@ private struct Block {
         return count
     }
 
-    /// Orders a key against the first bytes of another; 0 when it begins with them.
+    /// Compares a key with a prefix. Returns 0 if the key begins with that prefix.
     @inline(__always)
     private static func order(
         _ key: UnsafeRawBufferPointer, against other: UnsafeRawBufferPointer, first bytes: Int

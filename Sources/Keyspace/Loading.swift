@@ -14,7 +14,7 @@ extension Keyspace {
         arena.fillsAhead = true
         var most = pages.pagesMax / 2
         if settings.memoryBytesMax > 0 {
-            // A wrong expectation must not take the memory that records need.
+            // Cap the preallocation, so that a wrong estimate cannot take memory that records need.
             most = min(most, settings.memoryBytesMax / 16 / Pages.pageBytes)
         }
         let believed = min(expected, most * Index.splitAt)
@@ -37,7 +37,8 @@ extension Keyspace {
     /// Call once all records are loaded.
     public mutating func finishLoading() {
         isRestoring = false
-        // Evictions have taken positions, but they are in no log. The new log begins at 0.
+        // Evictions during loading advanced the position but were not logged. The new log begins at
+        // 0.
         position = 0
         listArrivals()
     }

@@ -1,10 +1,10 @@
 import Glibc
 
-/// Names and the small numbers that stand for them in memory: owners, content types, tables.
+/// Interns the names of owners, content types and tables as small numbers.
 ///
-/// Numbers are given in order of arrival, from `firstNumber`, and are not taken back while a record
-/// may carry one. They mean something within one run of one node only; whatever leaves the
-/// process carries the name. Looking a name up allocates nothing.
+/// Numbers are assigned in order from `firstNumber`, and are never reused while a record may carry
+/// one. They are valid only within one run of one node, so data that leaves the process carries the
+/// name. Looking a name up allocates nothing.
 @safe
 public struct Names: ~Copyable {
     private struct Entry {
@@ -19,7 +19,7 @@ public struct Names: ~Copyable {
     private var entries: UnsafeMutablePointer<Entry>
     private var entriesCapacity = 16
     public private(set) var count = 0
-    /// Open addressing over entry numbers plus one; twice as many places as entries.
+    /// An open-addressing table of entry numbers plus one, with twice as many slots as entries.
     private var places: UnsafeMutablePointer<UInt32>
     private var bytes: UnsafeMutableRawPointer
     private var bytesCount = 0
@@ -48,8 +48,8 @@ public struct Names: ~Copyable {
         return entry == 0 ? nil : entry - 1 + firstNumber
     }
 
-    /// The number of a name, new or known; nil when there is no room for another. A name that may be
-    /// replaced by a longer one gets room for that.
+    /// Returns a name's number, and adds the name if it is new. Returns nil if the table is full.
+    /// `roomBytes` reserves room for a longer name that may replace this one.
     public mutating func number(
         adding name: UnsafeRawBufferPointer, roomFor roomBytes: Int = 0
     ) -> UInt32? {
@@ -63,13 +63,13 @@ public struct Names: ~Copyable {
         return UInt32(count - 1) + firstNumber
     }
 
-    /// The name behind a number; good until the next name is added.
+    /// The name for a number. Valid until the next name is added.
     public func name(_ number: UInt32) -> UnsafeRawBufferPointer? {
         guard number >= firstNumber, Int(number - firstNumber) < count else { return nil }
         return unsafe entry(Int(number - firstNumber))
     }
 
-    /// Takes a number's name away, for `setName` to give it another.
+    /// Removes a number's name, so that `setName` can assign another.
     mutating func removeName(_ number: UInt32) {
         let index = Int(number - firstNumber)
         guard unsafe entries[index].count > 0 else { return }

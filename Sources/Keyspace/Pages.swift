@@ -3,7 +3,7 @@ import Invariant
 /// Memory for the index and the listings: pages of 4 KiB, and blocks of 512 bytes cut from them.
 ///
 /// Both structures grow one piece at a time, so nothing is ever copied into something twice its
-/// size. A page nobody uses goes back to the system.
+/// size. Unused pages are returned to the kernel.
 @safe
 struct Pages: ~Copyable {
     static let pageBytes = 4096
@@ -23,16 +23,16 @@ struct Pages: ~Copyable {
     private var free: UnsafeMutablePointer<UInt32>
     private var freeCount = 0
     private var freeCapacity = 1024
-    /// One bit for each free block of a page that was cut up.
+    /// For each page that is split into blocks, a bit mask of its free blocks.
     private let freeBlocks: UnsafeMutablePointer<UInt8>
-    /// The first of the free blocks; each holds the next and the previous one.
+    /// The head of the doubly linked list of free blocks.
     private var firstFreeBlock: UInt32 = 0
     private var freeBlockCount = 0
     private var cutPages = 0
-    /// Where the search for a page with few blocks goes on.
+    /// The page at which the search for a sparsely used page resumes.
     private var sparseCursor = 1
 
-    /// `notes` is room for one byte a page, already usable and zero.
+    /// `notes` must be writable, zeroed memory with one byte per page.
     init(base: UnsafeMutableRawPointer, pagesMax: Int, notes: UnsafeMutableRawPointer) {
         unsafe self.base = unsafe base
         self.pagesMax = pagesMax
@@ -47,7 +47,7 @@ struct Pages: ~Copyable {
         (inUse + min(freeCount, Pages.warmMax)) * Pages.pageBytes + freeCapacity * 4
     }
 
-    /// Blocks that were taken and not given back, and whole pages likewise; for the audit.
+    /// The numbers of allocated blocks and of allocated whole pages; for the audit.
     var blocksInUse: Int { cutPages * Pages.blocksPerPage - freeBlockCount }
     var wholePagesInUse: Int { inUse - cutPages }
 

@@ -1,7 +1,7 @@
 import CKeyspace
 import Invariant
 
-/// How many keys and bytes one user may own, and how many each has.
+/// The per-user limits on keys and bytes, and each user's current usage.
 ///
 /// A user's records are spread over all shards, so their keyspaces share the counters and add to
 /// them atomically. A check and its write are two steps: each other shard may pass one write in
@@ -19,11 +19,11 @@ import Invariant
         }
     }
 
-    /// The limits, then the amount of each owner. A keyspace that is copied copies only this pointer.
+    /// The limits, followed by each owner's usage. Copying a keyspace copies only this pointer.
     private let counters: UnsafeMutablePointer<Int>
     private static let addressBytes = 16 * (Principal.principalsMax + Int(Principal.firstNamed))
 
-    /// `Int.max` is no limit. The kernel provides the memory as owners come, 16 bytes for each.
+    /// `Int.max` means no limit. Each owner takes 16 bytes, which become resident on first use.
     public init(_ limit: Amount) {
         let memory = unsafe Region.reserve(Self.addressBytes)
         let isOpen = unsafe memory.map { unsafe Region.open($0, Self.addressBytes) } ?? false
@@ -40,7 +40,7 @@ import Invariant
 
     public var limit: Amount { unsafe Amount(keys: counters[0], bytes: counters[1]) }
 
-    /// nil: the admin, and records without an owner, have no quota.
+    /// Returns nil for the admin and for ownerless records, which have no quota.
     public func used(by owner: Principal) -> Amount? {
         guard let place = unsafe place(of: owner) else { return nil }
         return unsafe Amount(
@@ -96,7 +96,7 @@ extension Keyspace {
             return false
         }
         let live = get(command.key, at: now)
-        // Any other refusal comes first: a stranger must not learn how much the owner has.
+        // Other refusals take priority, so that another user cannot learn the owner's usage.
         guard refusal(command, live) == nil else { return false }
         var more = Quota.Amount(keys: 0, bytes: 0)
         if kind == .put {
@@ -114,7 +114,7 @@ extension Keyspace {
         return !quota.allows(more, for: owner)
     }
 
-    /// Every member that is written counts as a new one.
+    /// The bytes that a splice may add. Every written member counts as new.
     private static func growth(_ splice: ListSplice, _ kind: ValueKind) -> Int {
         guard kind.hasMembers else { return unsafe splice.inserted.count - splice.removed }
         var (place, bytes) = (0, 0)
@@ -124,7 +124,8 @@ extension Keyspace {
         return bytes
     }
 
-    /// Stops the process if the counters differ from these records. For a quota of one keyspace.
+    /// Stops the process if the counters differ from these records. Valid only if no other keyspace
+    /// shares the quota.
     func audit(_ quota: Quota, _ alive: Set<Ref>) {
         var owned: [Principal: Quota.Amount] = [:]
         for ref in alive {

@@ -1,17 +1,17 @@
 /// Reading many records: a table in key order, or a whole shard for a snapshot.
 extension Keyspace {
-    /// A cursor over part of a table. It is plain data, good as long as the keyspace is not
-    /// changed; across turns a reader remembers the last key instead.
+    /// A cursor over part of a table. It is valid until the keyspace changes. To continue in a
+    /// later turn, a reader must remember the last key instead.
     @safe
     public struct Page {
         public let table: TableNumber
         let prefix: UnsafeRawBufferPointer
         var block: UInt32
         var place: Int
-        /// Records this page may still look at, visible or not: a table full of expired records
-        /// must not hold the shard up.
+        /// How many more records this page may examine, visible or not. The limit keeps a table
+        /// full of expired records from stalling the shard.
         public internal(set) var stepsLeft: Int
-        /// The last record looked at. Its key is where the next page goes on.
+        /// The last record examined. The next page continues after its key.
         public internal(set) var last: Record?
         /// Whether the listing has ended, as opposed to running out of steps.
         public internal(set) var isAtEnd = false
@@ -73,9 +73,9 @@ extension Keyspace {
     /// 0. Returns false at the end.
     ///
     /// Between two steps anything may change. A record that is there during the whole walk is
-    /// visited at least once; with its stamp, the caller can take the records in any order, as
-    /// often as they come, and play the log on top. `withCleared` includes the records that a
-    /// clearing has still to remove.
+    /// visited at least once; order and duplicates do not matter, because the highest stamp wins
+    /// when the log is replayed on top. `withCleared` includes the records that a clearing has
+    /// still to remove.
     public func walk(_ cursor: inout UInt64, withCleared: Bool = false, _ visit: (Record) -> Void)
         -> Bool
     {

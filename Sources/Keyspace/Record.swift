@@ -7,7 +7,7 @@ public enum ValueKind: UInt8, Sendable {
     case json = 0
     /// Bytes with an interned content type.
     case bytes = 1
-    /// A list, in the form that `ListForm` reads.
+    /// A list, encoded as `ListForm` describes.
     case list = 2
     /// A hash, a set and a sorted set, which `Members` reads.
     case hash = 3
@@ -17,7 +17,7 @@ public enum ValueKind: UInt8, Sendable {
     /// Whether it is text or bytes: what Redis calls a string.
     @inlinable public var isString: Bool { rawValue < ValueKind.list.rawValue }
 
-    /// Whether it is changed member by member.
+    /// Whether the value is a hash, a set or a sorted set.
     @inlinable public var hasMembers: Bool { rawValue >= ValueKind.hash.rawValue }
 }
 
@@ -27,9 +27,9 @@ typealias Ref = UInt32
 
 /// An in-place view of one record in its shard's arena: a single pointer.
 ///
-/// It is good until the next call that changes the keyspace (a write, `tend`, a removal): that call
-/// may move records. A caller that needs the bytes longer copies them; replies do, so the arena
-/// never has to pin anything.
+/// It is valid until the next call that changes the keyspace (a write, `tend`, a removal): that
+/// call may move records. A caller that needs the bytes longer copies them; replies do, so the
+/// arena never has to pin anything.
 ///
 /// ```
 ///  0  value length     u32
@@ -77,8 +77,8 @@ public struct Record: Equatable {
     /// The order of this write among all writes anywhere.
     @inlinable public var stamp: Stamp { Stamp(rawValue: read(8, UInt64.self)) }
 
-    /// A number that differs after every change of the value. Fields that expire leave the stamp as
-    /// it is.
+    /// A number that differs after every change of the value. The stamp alone is not enough,
+    /// because a field's expiry does not change it.
     @inlinable public var revision: UInt64 {
         stamp.rawValue &+ (kind == .hash ? version &* 0x9E37_79B9 : 0)
     }
@@ -103,7 +103,7 @@ public struct Record: Equatable {
         return ValueKind(rawValue: kind < Record.membersKind ? kind : membersKind) ?? .json
     }
 
-    /// Which collection of members the value is.
+    /// The collection's kind: hash, set or sorted set.
     @usableFromInline var membersKind: UInt8 { read(keyOffset + keyCount, UInt8.self) & 15 }
 
     /// The interned content type of bytes; 0 for the other kinds.
@@ -111,8 +111,8 @@ public struct Record: Equatable {
         kind == .bytes ? read(Record.fixedBytes, UInt16.self) : 0
     }
 
-    /// When the record stops being visible, in milliseconds since 1970; 0 is never. A long value has room
-    /// for it even then.
+    /// When the record stops being visible, in milliseconds since 1970; 0 is never. A long value
+    /// may have the field even without an expiry.
     @inlinable public var expiresAt: Int64 {
         has(Flag.expires) ? read(expiryOffset, Int64.self) : 0
     }
@@ -123,7 +123,7 @@ public struct Record: Equatable {
         return Stamp(rawValue: read(expiryOffset + (has(Flag.expires) ? 16 : 0), UInt64.self))
     }
 
-    /// Whether this marks a key that was deleted: no value, but the version goes on from here.
+    /// Whether the record marks a deleted key. It has no value, but keeps the key's version.
     @inlinable public var isTombstone: Bool { has(Flag.tombstone) }
 
     // MARK: Layout
@@ -173,7 +173,7 @@ public struct Record: Equatable {
 }
 
 extension Record {
-    /// Everything about a record but its key and value.
+    /// A record's metadata: everything except its key and value.
     struct Head {
         var kind = ValueKind.json
         var contentType: UInt16 = 0

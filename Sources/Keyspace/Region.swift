@@ -1,21 +1,21 @@
 import CKeyspace
 import Glibc
 
-/// One stretch of address space, reserved whole and given memory piece by piece.
+/// A contiguous range of address space, reserved at once and backed with memory on demand.
 ///
-/// Because the stretch never moves, a record is named by 32 bits (its offset in units of eight
-/// bytes) and found by one addition: no table of segments stands between the index and the
-/// record. Address space that was never touched costs nothing; pages given back with
-/// `MADV_DONTNEED` leave the process at once, which is what keeps the accounting honest.
+/// The range never moves, so a 32-bit offset (in units of eight bytes) identifies a record, and one
+/// addition finds it. Untouched address space costs nothing. Pages released with `MADV_DONTNEED`
+/// leave the process at once, which keeps the memory accounting exact.
 ///
-/// Huge pages are declined: with them one touched byte could pin two megabytes, and giving back
-/// one page would not shrink the process.
+/// Huge pages are disabled: with them one touched byte could pin two megabytes, and giving back one
+/// page would not shrink the process.
 @safe
 struct Region: ~Copyable {
     let base: UnsafeMutableRawPointer
     let bytes: Int
 
-    /// Reserves the address space, or answers nil with `errno` set (an address-space limit).
+    /// Reserves the address space. Returns nil and sets `errno` if an address-space limit prevents
+    /// it.
     static func reserve(_ bytes: Int) -> UnsafeMutableRawPointer? {
         let flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE
         let base = unsafe mmap(nil, bytes, PROT_NONE, flags, -1, 0)
@@ -25,7 +25,7 @@ struct Region: ~Copyable {
         return unsafe base
     }
 
-    /// Takes over address space that `reserve` answered.
+    /// Takes ownership of address space that `reserve` returned.
     init(owning base: UnsafeMutableRawPointer, bytes: Int) {
         unsafe self.base = unsafe base
         self.bytes = bytes

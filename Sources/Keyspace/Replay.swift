@@ -1,5 +1,5 @@
-/// A record as it comes from the journal, a snapshot or another node: the result of a write that
-/// was decided elsewhere or earlier.
+/// A record from the journal, a snapshot or another node. Its write was already accepted, earlier
+/// or elsewhere.
 @safe
 public struct Incoming {
     public var key: Key
@@ -39,13 +39,13 @@ extension Keyspace {
         case changed
     }
 
-    /// Takes a peer's stamp into account before its record is applied; false when its clock is
-    /// too far ahead to be followed.
+    /// Advances the clock to a peer's stamp before its record is applied. Returns false if the
+    /// peer's clock is too far ahead.
     public mutating func observe(_ stamp: Stamp, at now: Int64) -> Bool {
         clock.observe(stamp, at: now)
     }
 
-    /// Goes on counting positions where an earlier run stopped.
+    /// Continues the log positions from where an earlier run stopped.
     public mutating func resume(at position: CommitPosition) {
         self.position = max(self.position, position)
     }

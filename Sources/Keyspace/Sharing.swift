@@ -1,5 +1,5 @@
 extension Keyspace.Settings {
-    /// For a member of a cluster, which must keep the tombstones that it loads.
+    /// Adjusts the settings for a cluster member, which must keep the tombstones that it loads.
     public mutating func share(as origin: UInt8) {
         self.origin = origin
         tombstonesMax = Keyspace.sharedTombstonesMax
@@ -7,7 +7,7 @@ extension Keyspace.Settings {
     }
 }
 
-/// What a keyspace does only while its node belongs to a cluster.
+/// Operations that a keyspace needs only in a cluster.
 extension Keyspace {
     /// Switches to cluster mode. From now on stamps carry this node's number, and are greater than
     /// any that the node may have issued before.
@@ -21,7 +21,7 @@ extension Keyspace {
         writtenBytesMax = Keyspace.sharedValueBytesMax
     }
 
-    /// A record may have to travel whole, and a message between nodes has at most 16 MiB.
+    /// A record may be replicated whole, and a message between nodes has at most 16 MiB.
     public static let sharedValueBytesMax = 14 << 20
 
     /// A tombstone takes about 100 bytes. A shard keeps up to a million while another node is
@@ -29,8 +29,9 @@ extension Keyspace {
     static let sharedTombstonesMax = 1 << 20
     static let sharedTombstoneLifeMs: Int64 = 7 * 24 * 3_600_000
 
-    /// A step of the clock: every later write has a greater stamp. An unfinished clearing holds
-    /// the result back, because it can still leave tombstones with its own stamp.
+    /// Returns a stamp that is lower than that of every later change. While a cleared table is
+    /// still being emptied, the result stays below that clearing's stamp, because its tombstones
+    /// get that stamp.
     public mutating func step(at now: Int64) -> Stamp {
         clearings.first.map { Stamp(rawValue: $0.upTo.rawValue - 1) } ?? clock.next(at: now)
     }
@@ -72,13 +73,13 @@ extension Keyspace {
             stamp: record.stamp)
     }
 
-    /// The last clearing of a table that still has records to take out.
+    /// The stamp of the table's latest clearing that still has records to remove.
     public mutating func clearedUpTo(_ table: TableNumber) -> Stamp? {
         isClearing ? clearings.last { $0.table == table }?.upTo : nil
     }
 
-    /// Deletes a record of a cleared table now, as of its clearing, because its key is about to be
-    /// written.
+    /// Removes a record of a cleared table early, because its key is about to be written. The
+    /// tombstone gets the clearing's stamp.
     public mutating func takeOutCleared(_ key: Key, at now: Int64) {
         begin(expecting: 0)
         let ref = unsafe index.find(key.hash, key.table, key.bytes)

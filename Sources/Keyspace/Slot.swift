@@ -1,7 +1,7 @@
 import CKeyspace
 import Glibc
 
-/// Where a key belongs: one of 16,384 slots, 128 placement groups, one shard of a node.
+/// Maps a key to one of 16,384 slots, one of 128 placement groups, and one shard of a node.
 ///
 /// The slot of a key in the shared table `default` is what every Redis Cluster client computes
 /// (CRC16-XMODEM of the key or of its `{hash tag}`). Other tables and tenants add an offset of
@@ -43,8 +43,8 @@ public enum Slot {
         return unsafe nt_crc16(base.assumingMemoryBound(to: UInt8.self), bytes.count)
     }
 
-    /// The offset of a table: a function of its space and name alone, so that every node and
-    /// every release computes the same. The shared space's `default` has none.
+    /// A table's slot offset. It depends only on the space and the name, so every node and release
+    /// computes the same value. It is 0 for the table `default` of the shared space.
     public static func offset(_ space: Space, table name: UnsafeRawBufferPointer) -> UInt16 {
         let plain: StaticString = "default"
         if space == .shared, name.count == plain.utf8CodeUnitCount,

@@ -25,12 +25,12 @@ public struct Stamp: RawRepresentable, Comparable, Sendable, BitwiseCopyable {
     }
 }
 
-/// A hybrid logical clock: follows the time passed to it, never goes back, and gives each write of
-/// its shard a stamp of its own.
+/// A hybrid logical clock. It follows the time passed to it, never goes back, and gives each write
+/// of its shard a unique stamp.
 ///
-/// When the machine's clock steps back, stamps go on from where they were, one counter step at
-/// a time; 4,096 steps borrow a millisecond from the future. When it steps far ahead and back
-/// again, the stamps stay ahead: order is worth more than the exact hour.
+/// When the machine's clock steps back, stamps go on from where they were, one counter step at a
+/// time; 4,096 steps borrow a millisecond from the future. When it steps far ahead and back again,
+/// the stamps stay ahead: order matters more than accurate time.
 public struct HybridClock: Sendable {
     public private(set) var last: Stamp
     private let origin: UInt8
@@ -54,14 +54,14 @@ public struct HybridClock: Sendable {
         return last
     }
 
-    /// Takes a peer's stamp into account; false (and nothing changed) when it lies further ahead
-    /// than `driftMaxMs`.
+    /// Advances the clock to a peer's stamp. Returns false and changes nothing if the stamp is more
+    /// than `driftMaxMs` ahead.
     public mutating func observe(_ stamp: Stamp, at now: Int64) -> Bool {
         guard stamp.milliseconds - now <= HybridClock.driftMaxMs else { return false }
         last = max(last, stamp)
         return true
     }
 
-    /// Takes a stamp of our own past into account (from the journal), however far ahead.
+    /// Advances the clock to a stamp from our own journal, however far ahead it is.
     public mutating func restore(_ stamp: Stamp) { last = max(last, stamp) }
 }

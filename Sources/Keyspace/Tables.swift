@@ -3,12 +3,13 @@ import Invariant
 /// The number that stands for a table in memory; 20 bits.
 public typealias TableNumber = UInt32
 
-/// What an operator set a table's consistency to; `inherited` follows `--consistency`.
+/// A table's consistency setting. `inherited` follows `--consistency`.
 public enum TableConsistency: UInt8, Sendable {
     case inherited, eventual, strong
 }
 
-/// The rules that an operator has given a table; nil: it has those of `--table-read` and `--table-write`.
+/// The rules that an operator set for a table. A nil rule falls back to `--table-read` or
+/// `--table-write`.
 public struct OwnRules: Equatable, Sendable, BitwiseCopyable {
     public var read: ReadRule?
     public var write: WriteRule?
@@ -35,20 +36,20 @@ public struct TableInfo: Sendable {
     public var consistency = TableConsistency.inherited
     /// Set by an operator's `PUT /{t}`: such a table exists even with no record in it.
     public var isConfigured = false
-    /// Only subscribers have named the table: it has no record, and its number may be given to
-    /// another name. So a shard that finds it in its copy must ask the registry.
+    /// The table has no records and exists only because of subscriptions. Its number may be reused
+    /// for another name, so a shard must check its cached entry with the registry.
     public var isAwaited = false
 }
 
-/// The tables a node knows: space and name on one side, a number on the other.
+/// Maps each table's space and name to its number, and back.
 ///
-/// A table *exists* for a client when it has a live record on any shard or was configured; a
-/// name that was only ever asked about needs no entry here (`number(of:)` doesn't make one).
-/// Every shard keeps a copy of its own and all make the same entries in the same order, which the
-/// node sees to by having one shard hand out the numbers.
+/// A table *exists* for a client when it has a live record on any shard or was configured; a name
+/// that was only ever asked about needs no entry here (`number(of:)` doesn't make one). Every shard
+/// keeps its own copy. One shard assigns the numbers, so all copies get the same entries in the
+/// same order.
 @safe
 public struct Tables: ~Copyable {
-    /// Each table costs a few dozen bytes a shard and 20 bits of every record name it.
+    /// A table number has 20 bits. Each table costs a few dozen bytes per shard.
     public static let tablesMax = 1 << 20
     /// The longest name of a table (CONTRACT: 1-128 characters).
     public static let nameBytesMax = 128
@@ -77,8 +78,8 @@ public struct Tables: ~Copyable {
         unsafe Tables.spell(space, name) { unsafe names.number(of: $0) }
     }
 
-    /// The table's number, making an entry where there is none; nil at `tablesMax` or for a name
-    /// that is too long or empty. A new one that only listeners name is `isAwaited`.
+    /// Returns the table's number, and creates its entry if needed. Returns nil at `tablesMax`, or
+    /// if the name is empty or too long. Pass `isAwaited` for a table that only subscribers use.
     public mutating func number(
         adding name: UnsafeRawBufferPointer, in space: Space, isAwaited: Bool = false
     ) -> TableNumber? {
@@ -106,13 +107,13 @@ public struct Tables: ~Copyable {
         return number
     }
 
-    /// Takes away the name of an awaited table, whose number `rename` gives to another.
+    /// Removes the name of an `isAwaited` table, so that `rename` can reuse its number.
     public mutating func removeName(of number: TableNumber) {
         invariant(self[number].isAwaited, "a table that may have records loses its name")
         names.removeName(number)
     }
 
-    /// Gives the number of an awaited table of the shared space to another name, a new one.
+    /// Reuses the number of an `isAwaited` table of the shared space for a new name.
     public mutating func rename(_ number: TableNumber, to name: UnsafeRawBufferPointer) {
         invariant(self[number].isAwaited, "a table that may have records is renamed")
         names.removeName(number)
@@ -125,7 +126,7 @@ public struct Tables: ~Copyable {
         self[number].isAwaited = true
     }
 
-    /// A table's name; good until the next table is added.
+    /// A table's name; valid until the next table is added.
     public func name(_ number: TableNumber) -> UnsafeRawBufferPointer? {
         guard let spelled = unsafe names.name(number), spelled.count > 8 else { return nil }
         return unsafe UnsafeRawBufferPointer(rebasing: spelled[8...])

@@ -2,10 +2,10 @@ import Invariant
 
 /// The deleted keys whose versions are still remembered, oldest first.
 ///
-/// A tombstone makes a key's version go on after a delete, and keeps an old write that arrives
-/// late from bringing the key back. Its life is bounded twice: by time, and by a count, so that
-/// a client that makes and deletes keys for ever costs a fixed amount. At the count the oldest
-/// is forgotten, and its key begins again at version 1.
+/// A tombstone preserves a key's version after a delete, and keeps a late old write from bringing
+/// the key back. Tombstones are limited by age and by count, so endless creating and deleting costs
+/// a fixed amount of memory. At the count limit the oldest is dropped, and its key restarts at
+/// version 1.
 @safe
 struct Tombstones: ~Copyable {
     struct Entry {

@@ -10,7 +10,7 @@ extension Keyspace {
         begin(expecting: 0)
         arena.giveBackLarge(Keyspace.givenBackPerCallMax)
         var left = min(budget, Keyspace.removalsPerCallMax)
-        // Moving a record from list to list is cheaper than taking one out.
+        // Rescheduling a record in the wheel is cheaper than removing one, so allow more steps.
         var steps = left * 4
         while left > 0 {
             let ref = wheel.due(at: now, records, budget: &steps)
@@ -36,7 +36,7 @@ extension Keyspace {
             || arena.holdsDeadLarge
     }
 
-    /// Moves the listings' blocks out of pages that hold few of them, so that the pages can go.
+    /// Moves the listings' blocks out of sparsely used pages, so that those pages can be freed.
     private mutating func gatherBlocks(_ budget: Int) {
         var left = budget
         while left > 0, pages.wantsFewerPages {
@@ -141,8 +141,8 @@ extension Keyspace {
         return true
     }
 
-    /// Cleans until a block of `bytes` can be taken within the limit, or cleaning brings nothing
-    /// more. The garbage rule makes this rare: it is for values of many segments.
+    /// Cleans until a block of `bytes` fits within the limit, or until cleaning frees nothing more.
+    /// Regular cleaning bounds the garbage, so mostly values of many segments need this.
     mutating func cleanForRoom(_ bytes: Int) {
         if arena.fits(bytes) { return }
         var left = Keyspace.forcedCleaningMax
@@ -199,7 +199,7 @@ extension Keyspace {
 
     // MARK: Eviction
 
-    /// Protects the records of a table from eviction, or ends that.
+    /// Turns a table's protection from eviction on or off.
     public mutating func keep(_ table: TableNumber, _ isKept: Bool) {
         if isKept { open(table) }
         if Int(table) < tablesCapacity { unsafe tables[Int(table)].isKept = isKept }
@@ -248,7 +248,7 @@ extension Keyspace {
             }
         }
         if victim == 0 {
-            // Few records, many tombstones: take the first there is.
+            // The sample had no evictable record, perhaps only tombstones. Scan for the first one.
             var cursor = random
             var steps = 0
             while victim == 0, steps < 64 {

@@ -2,7 +2,7 @@ import Invariant
 
 /// All paths that create, change and delete records.
 extension Keyspace {
-    /// Writes a value over whatever the key has, if its owner and the condition allow it.
+    /// Creates or overwrites the key's record, if ownership and the condition allow it.
     mutating func put(_ command: borrowing Command, at now: Int64) -> Reply {
         let keyCount = unsafe command.key.bytes.count
         let valueCount = unsafe command.value.bytes.count
@@ -48,7 +48,7 @@ extension Keyspace {
         return Reply(.deleted, tombstone, position: position)
     }
 
-    /// Gives a record another expiry; a write like any other, but the value stays.
+    /// Changes a record's expiry. This counts as a write, but keeps the value.
     mutating func expire(_ command: borrowing Command, at now: Int64) -> Reply {
         let keyCount = unsafe command.key.bytes.count
         let valueCount = get(command.key, at: now)?.valueCount ?? 0
@@ -108,8 +108,8 @@ extension Keyspace {
 
     // MARK: Parts of a write
 
-    /// Starts every modifying call: drops the previous call's changes, pays off the cleaning debt,
-    /// and tries to make room for a block of `bytes` by cleaning.
+    /// Starts every modifying call: drops the previous call's changes, runs the cleaning that is
+    /// due, and tries to make room for a block of `bytes` by cleaning.
     mutating func begin(expecting bytes: Int) {
         forgetChanges()
         arena.retireLarge()
@@ -145,7 +145,7 @@ extension Keyspace {
 
     func refusal(_ command: borrowing Command, _ live: Record?) -> Reply? {
         if command.reach == .nothing { return Reply(.notOwner, live) }
-        // 'Only if absent' is answered before ownership is: the loser of a race for a key gets
+        // Check 'only if absent' before ownership, so that the loser of a race for a key gets
         // 'exists', not 'forbidden'.
         if command.condition == .absent {
             return live == nil ? nil : Reply(.conditionFailed, live)
@@ -177,8 +177,9 @@ extension Keyspace {
         }
     }
 
-    /// Puts a record where `ref` was, or anew when that is 0: in place when it fits, else at the
-    /// arena's open end. 0 when there is no room. The bytes may be those of `ref` itself.
+    /// Stores a record that replaces the one at `ref`, or a new one if `ref` is 0. Writes in place
+    /// if the record fits, otherwise in a new block. Returns 0 if there is no room. The source
+    /// bytes may be those of `ref` itself.
     mutating func store(
         _ head: Record.Head, _ hash: UInt64, _ key: UnsafeRawBufferPointer,
         _ value: UnsafeRawBufferPointer, over ref: Ref
@@ -270,7 +271,7 @@ extension Keyspace {
         return new
     }
 
-    /// Whether a block is so large that `storeLarge` takes it.
+    /// Whether a block is large enough to need `storeLarge`.
     func isLarge(_ head: Record.Head, keyBytes: Int, valueBytes: Int) -> Bool {
         head.blockBytes(keyBytes, valueBytes) > arena.largeFrom
     }

@@ -35,7 +35,7 @@
     private var free: FreeList
     /// The number of free blocks that stay resident: the working set of a quiet shard.
     private static let warmBlocks = 4
-    /// Blocks never handed out begin here.
+    /// The first block that was never allocated.
     private var untouched = 0
 
     public static func make(
@@ -64,7 +64,8 @@
         used < (isFirst ? capacity : capacity - capacity / Self.reservedShare)
     }
 
-    /// A block's number, or nil at the bound: the connection then waits for its turn again.
+    /// Allocates a block and returns its number. Returns nil at the limit; the connection must then
+    /// wait and retry.
     public mutating func take(isFirst: Bool) -> UInt32? {
         guard canTake(isFirst: isFirst) else { return nil }
         used += 1

@@ -34,8 +34,8 @@ public enum CPU {
         try work()
     }
 
-    /// The cgroup's limit in thousandths of a processor, or nil where there is none: the tightest
-    /// of those on any group from ours up to the root.
+    /// The cgroup's CPU limit in thousandths of a processor, or nil if there is none. It is the
+    /// lowest limit of our group and its ancestors.
     static func quota(read: (String) -> String?) -> Int? {
         ControlGroup.tightest(
             of: "cpu", read: read,

@@ -7,15 +7,16 @@ public struct Completion {
         /// `result` is a connected socket's descriptor, `index` the listener's number.
         case accepted
         /// The listener takes no more connections until `accept` is called again; `result` is
-        /// -errno. -ECANCELED answers `stopAccepting`.
+        /// -errno. After `stopAccepting` it is -ECANCELED.
         case acceptStopped
         /// Receive buffer `buffer` holds `result` bytes. Return the buffer with `recycle`.
         case received
         /// Nothing more will be received: `result` is 0 at EOF, otherwise -errno.
         case ended
-        /// The send in flight has left: `result` is 0, or -errno when the peer is gone.
+        /// The send in flight has completed. `result` is 0, or -errno if the peer is gone.
         case sent
-        /// Every request of the socket is reaped and its descriptor closed: the index is free.
+        /// All operations of the socket have completed and its descriptor is closed. The index is
+        /// free.
         case closed
         /// Another thread called `Waker.wake`.
         case woken
@@ -44,8 +45,8 @@ public struct DriverLimits: Sendable {
     /// A buffer holds sixteen pipelined requests with small bodies, and the kernel copies two pages
     /// most efficiently. Larger bodies take several buffers.
     public var receiveBufferBytes: Int
-    /// Completions of one batch. It bounds how long a turn can be, and with it how many replies
-    /// are in memory before the first of them is sent.
+    /// The most completions in one batch. This bounds the length of a turn, and the number of
+    /// replies buffered before the first is sent.
     public var batchMax: Int
 
     public init(

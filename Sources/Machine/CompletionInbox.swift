@@ -6,7 +6,7 @@ import Synchronization
 /// The list is linked through the jobs, so it needs no memory and can't be full. It is safe from
 /// the ABA problem, because the shard only ever takes the whole list.
 @safe public struct CompletionInbox: @unchecked Sendable {
-    /// Wakes the shard, by writing to its eventfd, say. Called on a worker's thread.
+    /// Wakes the shard, for example through its eventfd. It runs on a worker thread.
     public typealias Wake = @convention(c) (UInt) -> Void
 
     private struct State: ~Copyable {
@@ -17,14 +17,14 @@ import Synchronization
 
     private let state: UnsafeMutablePointer<State>
 
-    /// `wake` is called with `argument` whenever a job comes into an empty inbox: once for all the
-    /// jobs until the shard drains. The inbox lives until `destroy`.
+    /// `wake` is called with `argument` when a job arrives in an empty inbox, so once per batch of
+    /// jobs. The inbox lives until `destroy`.
     public init(argument: UInt, wake: @escaping Wake) {
         unsafe state = .allocate(capacity: 1)
         unsafe state.initialize(to: State(wake: wake, argument: argument))
     }
 
-    /// Frees the inbox. Only after the pools that were given jobs for it have been shut down.
+    /// Frees the inbox. First shut down every pool that may still post jobs to it.
     public func destroy() {
         unsafe state.deinitialize(count: 1)
         unsafe state.deallocate()

@@ -3,7 +3,7 @@ import Glibc
 /// The limits that a container or a service manager has set on our process, in either version of
 /// the kernel's cgroups.
 enum ControlGroup {
-    /// The least of the limits on any group from ours up to the root; nil where there is none.
+    /// The lowest limit of our cgroup and its ancestors; nil if there is none.
     ///
     /// Inside a container the path of /proc/self/cgroup is often the host's and absent here;
     /// walking up to the mount's root then finds the container's own files. The two closures read
@@ -31,7 +31,7 @@ enum ControlGroup {
 
     struct Group {
         var version: Int
-        /// Where its hierarchy may be mounted.
+        /// The possible mount points of the group's hierarchy.
         var mounts: [String]
         var path: String
     }
@@ -52,7 +52,7 @@ enum ControlGroup {
         return Group(version: 1, mounts: mounts.map { "\(root)/\($0)" }, path: String(fields[2]))
     }
 
-    /// The group itself and all above it, the mount's root last as an empty path.
+    /// The paths of the group and its ancestors. The last is the mount's root, an empty path.
     static func ancestors(of path: String) -> [String] {
         var names = path.split(separator: "/")
         var folders: [String] = []

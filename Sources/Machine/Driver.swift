@@ -88,7 +88,7 @@ import Glibc
         }
     }
 
-    /// Sends all of the bytes. True: they have left already and no completion follows.
+    /// Sends all of the bytes. Returns true if they were sent at once; no completion follows then.
     public func send(_ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
         switch self {
         case .uring(let driver): unsafe driver.pointee.send(index, bytes, count: count)
@@ -100,7 +100,7 @@ import Glibc
     /// non-preemptive kernel keeps the processor for the whole call. That would delay a worker that
     /// must issue its next disk operation.
     public func sendInSlices(_ isWanted: Bool) {
-        // With epoll each send is a call.
+        // The epoll driver needs no slices, because each send is its own system call.
         if case .uring(let driver) = self { unsafe driver.pointee.sendsInSlices = isWanted }
     }
 
@@ -194,7 +194,7 @@ import Glibc
 public struct Waker: Sendable {
     let fd: Int32
 
-    /// For a worker's `CompletionInbox`, which can carry a number and nothing more.
+    /// The raw eventfd, for a `CompletionInbox`, whose callback takes only a number.
     public var descriptor: Int32 { fd }
 
     /// Recreates a waker from its descriptor.

@@ -13,7 +13,8 @@ import Glibc
     private static let acceptsPerTurn = 64
     private static let readable = UInt32(nt_epoll_in)
     private static let writable = UInt32(nt_epoll_out)
-    /// RDHUP alone says only that the peer sends no more; trying a blocked send then is harmless.
+    /// RDHUP alone means only that the peer stopped sending. Retrying a blocked send is harmless
+    /// then.
     private static let hangUp = UInt32(
         nt_epoll_hup | nt_epoll_err | nt_epoll_rdhup)
     private static let listenerMark: UInt64 = 1 << 62
@@ -29,7 +30,7 @@ import Glibc
     private var freeBuffers: FreeList
     /// The number of free receive buffers that stay resident.
     private static let warmBuffers = 16
-    /// The last batch was full: more may have happened.
+    /// The last batch was full, so more events may be waiting.
     private(set) var isBehind = false
     /// Sockets that may have bytes to read and whose owner wants them.
     private var toRead: IndexQueue

@@ -9,7 +9,7 @@
     private(set) var count = 0
     /// The lowest `count` since the last `cool`. The entries below it have not been used since.
     private var fewest = 0
-    /// How many entries at the bottom have no memory.
+    /// How many entries at the bottom have no resident memory.
     private var bare = 0
 
     /// Starts with `count` unused numbers, the lowest on top.

@@ -4,7 +4,7 @@ public struct IOFeatures: OptionSet, Sendable {
     public let rawValue: UInt32
     public init(rawValue: UInt32) { self.rawValue = rawValue }
 
-    /// Completions are posted only when this thread asks (6.1).
+    /// Completions are posted only when this thread asks for them (Linux 6.1).
     public static let deferTaskrun = IOFeatures(rawValue: 1 << 0)
     /// The kernel may leave out the locks between submitters (6.0).
     public static let singleIssuer = IOFeatures(rawValue: 1 << 1)

@@ -59,7 +59,7 @@ public enum IOProbe {
     private static func expect(
         _ kind: Completion.Kind, from driver: Driver
     ) throws(SystemError) {
-        /// A sandbox that swallows operations must not hang the start.
+        /// The timeout keeps startup from hanging in a sandbox that silently drops operations.
         let waitMs: UInt64 = 500
         let batch = unsafe driver.wait(timeoutMs: waitMs)
         for place in 0..<batch.count {

@@ -1,7 +1,7 @@
 import CMachine
 import Glibc
 
-/// Stops the process with a message when our own reasoning is wrong.
+/// Stops the process with a message if an internal assumption is false.
 ///
 /// A bare `precondition` says nothing in a release build, and going on with broken state could lose
 /// or leak somebody's data. It costs a compare and a branch that is never taken; the message is

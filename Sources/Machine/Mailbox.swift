@@ -14,16 +14,15 @@ public import Synchronization
 /// A full ring is not an error: `reserve` returns nil, and the caller retries later. Two shards
 /// that write to each other must keep *reading* meanwhile, or they deadlock.
 public struct Mailbox: ~Copyable, @unchecked Sendable {
-    /// 256 KiB hold some two thousand requests of 100 bytes: more than a turn of a busy shard
-    /// makes, and little enough that the pairs of a 16-core machine take 60 MiB only when all are
-    /// full.
+    /// 256 KiB hold about two thousand requests of 100 bytes, more than a busy shard sends in a
+    /// turn. On 16 cores all mailboxes together take 60 MiB, and only when all are full.
     public static let capacityDefault = 256 * 1024
 
     /// A smaller ring could not fit a message and its header at every position.
     public static let capacityMin = 64
 
     @usableFromInline static let headerBytes = 8
-    /// In place of a length: the rest of the ring is unused.
+    /// A length value that marks the rest of the ring as unused.
     @usableFromInline static let skipMark = UInt32.max
 
     /// The writer's and the reader's fields are two cache lines apart, because processors fetch
@@ -108,7 +107,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
         public var messageBytesMax: Int { capacity / 2 - Mailbox.headerBytes }
 
         /// Room for a message of `byteCount` bytes, aligned to 8, or nil while the ring is full.
-        /// What was reserved before and is not published yet counts as taken.
+        /// Reserved messages take up room even before they are published.
         @inlinable
         public func reserve(_ byteCount: Int) -> UnsafeMutableRawPointer? {
             invariant(
@@ -164,7 +163,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             unsafe state.pointee.reserved = position + UInt64(Mailbox.recordBytes(byteCount))
         }
 
-        /// Whether something is reserved that `publish` has not shown yet.
+        /// Whether any reserved message is not published yet.
         @inlinable
         public var hasUnpublished: Bool {
             unsafe state.pointee.reserved != state.pointee.published
@@ -245,8 +244,8 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
     }
 }
 
-/// Whether a shard sleeps, so that its peers pay for a wake-up (a system call, and 50 µs on a
-/// halted processor) only when there is somebody to wake.
+/// Shows whether a shard sleeps, so that other shards wake it only when needed. A wake-up costs a
+/// system call, and 50 µs on a halted processor.
 ///
 /// The sleeper calls `fallAsleep`, checks all its mailboxes again, and blocks only if they are
 /// empty. When it wakes for any reason, it calls `wakeUp`. A writer publishes, then wakes the
@@ -269,20 +268,20 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
         unsafe UnsafeMutableRawPointer(asleep).deallocate()
     }
 
-    /// The sleeper's side: from here on writers will wake it.
+    /// Called by the shard before it sleeps. From now on, writers will wake it.
     @inlinable
     public func fallAsleep() {
         unsafe asleep.pointee.store(1, ordering: .relaxed)
         atomicMemoryFence(ordering: .sequentiallyConsistent)
     }
 
-    /// The sleeper's side: it polls its mailboxes again and needs no wake-up.
+    /// Called by the shard when it wakes. It polls its mailboxes again and needs no wake-up.
     @inlinable
     public func wakeUp() {
         unsafe asleep.pointee.store(0, ordering: .relaxed)
     }
 
-    /// A writer's side, after `publish`: true if this caller has to wake the sleeper.
+    /// Called by a writer after `publish`. Returns true if this writer must wake the shard.
     @inlinable
     public func claimWake() -> Bool {
         atomicMemoryFence(ordering: .sequentiallyConsistent)

@@ -30,7 +30,7 @@ public struct SocketAddress: Sendable {
         return address
     }
 
-    /// The other end of a connected socket; nil when it is gone.
+    /// The address of a connected socket's peer; nil if the peer is gone.
     public static func peer(of fd: Int32) -> SocketAddress? {
         unsafe named { unsafe getpeername(fd, $0, $1) }
     }
@@ -112,7 +112,7 @@ public struct SocketAddress: Sendable {
     }
 }
 
-/// A listening TCP socket, owned: it closes with its owner.
+/// A listening TCP socket. It is closed when this value is destroyed.
 @safe public struct Listener: ~Copyable {
     /// The most connections queued between two turns of the accepting shard. The kernel caps this
     /// at net.core.somaxconn.
@@ -200,7 +200,7 @@ public struct SocketAddress: Sendable {
         }
     }
 
-    /// Gives the descriptor away: its new owner closes it.
+    /// Transfers ownership of the descriptor to the caller, who must close it.
     public consuming func release() -> Int32 {
         let fd = fd
         discard self
@@ -211,7 +211,7 @@ public struct SocketAddress: Sendable {
 }
 
 extension SocketAddress {
-    /// A new socket for a connection to this address; -1: the system has none left.
+    /// Creates a socket for connecting to this address. Returns -1 on failure.
     public func openStream() -> Int32 {
         socket(
             Int32(storage.ss_family), Int32(SOCK_STREAM.rawValue) | Int32(SOCK_CLOEXEC.rawValue), 0)

@@ -1,7 +1,6 @@
 import CMachine
 
-/// The pages of code that were needed once: by the start of the process, the first login, a
-/// snapshot.
+/// Code pages that are needed only once or rarely: for startup, the first login or a snapshot.
 public enum StartupPages {
     /// Releases these pages. Start-up runs much code only once (options, log lines, name
     /// resolution), and a small machine has better uses for that memory. On each page fault the

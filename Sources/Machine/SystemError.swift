@@ -1,9 +1,9 @@
 import CMachine
 
-/// The system refused a call: which one, why, and what a person can do about it.
+/// A failed system call: its name, the error, and a remedy for the operator.
 ///
-/// It is thrown where something is set up, so it may carry strings; nothing on the data path
-/// throws it. Printed, it is the one line that a user reads before the process ends:
+/// Only setup code throws it, never the data path, so it may carry strings. Printed, it is the one
+/// line that a user reads before the process ends:
 ///
 ///     bind 127.0.0.1:6660: Address already in use; another process listens there: choose another
 ///     port or stop it
@@ -12,7 +12,7 @@ public struct SystemError: Error, Equatable, Sendable, CustomStringConvertible {
     public let call: String
     /// The value of `errno`.
     public let code: Int32
-    /// The likely cause and its remedy; empty where there is none to give.
+    /// The likely cause and its remedy; empty if none is known.
     public let hint: String
 
     public init(_ call: String, _ code: Int32, hint: String = "") {

@@ -27,8 +27,8 @@ public struct Thread: ~Copyable {
         var code = unsafe pthread_attr_setstacksize(&attributes, stackBytes)
         var handle = pthread_t()
         if code == 0 {
-            // A thread inherits the mask of its creator at that moment, so there is no instant in
-            // which the new thread could take a signal.
+            // A new thread inherits its creator's signal mask. Blocking signals here first means
+            // that the new thread can never receive one.
             var inherited = sigset_t()
             var blocked = Thread.blockedSignals()
             unsafe pthread_sigmask(SIG_SETMASK, &blocked, &inherited)
@@ -46,7 +46,7 @@ public struct Thread: ~Copyable {
 
     private init(handle: pthread_t) { self.handle = handle }
 
-    /// Waits for the closure to return. A thread that is dropped without it runs on by itself.
+    /// Waits for the closure to return. A thread that is dropped without `join` keeps running.
     public consuming func join() {
         let code = pthread_join(handle, nil)
         invariant(code == 0, "pthread_join: \(SystemError.text(of: code))")
@@ -101,7 +101,7 @@ public struct Thread: ~Copyable {
     }
 }
 
-/// What travels from the creator to the new thread.
+/// The data that the creator passes to the new thread.
 private final class Launch {
     let name: String
     var body: (@Sendable () -> Void)?

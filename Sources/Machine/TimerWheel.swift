@@ -27,8 +27,8 @@
     private static let slotsPerLevel = 64
     private static let levels = 8
 
-    /// Eight base-64 digits of ticks: 71,000 years after boot. Deadlines beyond it mean never, and
-    /// are kept at it.
+    /// Eight base-64 digits of ticks: 71,000 years after boot. Later deadlines are clamped to this
+    /// value, which means never.
     private static let tickMax: UInt64 = 1 << (digitBits * UInt64(levels)) - 1
 
     /// The list heads come first in memory: one per slot, then the head of the expired list.

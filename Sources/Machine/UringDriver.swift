@@ -11,7 +11,7 @@ import Glibc
     private static let completionsMax: UInt32 = 8192
     private static let bufferGroup: UInt16 = 1
     static let listenersMax = 8
-    /// The size of a slice while other threads want the processor.
+    /// The most sends per submission while other threads need the processor.
     private static let sliceMax: UInt32 = 8
     /// The receive buffers offered at the start. The kernel cycles through all offered buffers, so
     /// all become resident. The driver offers more when they run out, and withdraws the extra ones
@@ -29,7 +29,7 @@ import Glibc
     private let ringPages: Pages
     private let bufferRing: UnsafeMutablePointer<io_uring_buf_ring>
     private let bufferMask: Int32
-    /// Buffers put back into the ring's memory and not yet shown to the kernel.
+    /// Buffers that were put back into the ring but not yet published to the kernel.
     private var buffersReturned: Int32 = 0
     private var buffersOffered = 0
     /// The target number of offered buffers. Excess buffers are withdrawn when they are recycled.
@@ -41,7 +41,7 @@ import Glibc
     private var areBare = true
     /// The buffers that are not offered to the kernel.
     private var spareBuffers: FreeList
-    /// The last batch was full: more may have completed.
+    /// The last batch was full, so more completions may be waiting.
     private(set) var isBehind = false
     /// See `Driver.sendInSlices`.
     var sendsInSlices = false
@@ -334,7 +334,7 @@ import Glibc
                 Operation(rawValue: cqe.pointee.user_data), result: cqe.pointee.res,
                 flags: cqe.pointee.flags)
         }
-        // Sockets that closed while the batch was read belong to it as well.
+        // Add the completions that the driver created itself, such as closes during this batch.
         for index in 0..<own.count { unsafe batch.append(own.base[index]) }
         own.removeAll()
         return unsafe batch.all

@@ -12,7 +12,7 @@ import Glibc
     public typealias Run = @convention(c) (UnsafeMutableRawPointer) -> Void
 
     public enum Outcome: UInt8, Sendable {
-        /// Not yet come back.
+        /// The job has not returned yet.
         case pending
         /// `run` has returned.
         case finished
@@ -22,10 +22,10 @@ import Glibc
 
     /// Called once on a worker with the address of the job.
     public var run: Run
-    /// Where the job goes when it is over.
+    /// The inbox that receives the job when it is finished or cancelled.
     public var inbox: CompletionInbox
     public internal(set) var outcome = Outcome.pending
-    /// The next in the queue, and in the list that `drain` returns.
+    /// The next job in the queue, or in the list that `drain` returns.
     public internal(set) var next: UnsafeMutablePointer<Job>?
 
     public init(inbox: CompletionInbox, run: @escaping Run) {
@@ -34,7 +34,7 @@ import Glibc
     }
 }
 
-/// Threads for work that would stop a shard: password hashes, big files.
+/// Threads for work that would block a shard: password hashes, big files.
 ///
 /// The queue is bounded. A full queue refuses the job (503 to the client), because more queueing
 /// would only hide the overload. A shard waits here only for a short lock around a few pointers.
@@ -60,7 +60,7 @@ import Glibc
     private let threads: UnsafeMutablePointer<Thread>
     public let queuedJobsMax: Int
 
-    // All below is guarded by the mutex.
+    // The mutex guards all fields below.
     private var first: UnsafeMutablePointer<Job>?
     private var last: UnsafeMutablePointer<Job>?
     private var queued = 0
@@ -107,8 +107,8 @@ import Glibc
         unsafe threads.deallocate()
     }
 
-    /// Queues the job, which must not be touched until it comes back; false, and nothing done, when
-    /// the queue is full or the pool ends. Any thread may call it.
+    /// Queues the job. The caller must not touch it until it returns to its inbox. Returns false if
+    /// the queue is full or the pool is shutting down. Any thread may call this.
     public func submit(_ job: UnsafeMutablePointer<Job>) -> Bool {
         guard unsafe enqueue(job) else { return false }
         // Signals outside the lock. On one processor the worker would otherwise wake and block on
@@ -133,7 +133,7 @@ import Glibc
         return true
     }
 
-    /// How many jobs wait, those running not counted.
+    /// The number of queued jobs, not counting running ones.
     public var queuedCount: Int {
         unsafe pthread_mutex_lock(mutex)
         defer { unsafe pthread_mutex_unlock(mutex) }

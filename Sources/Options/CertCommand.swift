@@ -3,11 +3,11 @@ public struct CertRequest: Sendable, Equatable {
     /// Hosts and addresses besides this machine's own.
     public var names: [String] = []
     public var directory = "tls"
-    /// Also as one file of PKCS#12.
+    /// Whether to also write a PKCS#12 file.
     public var withP12 = false
 }
 
-/// The words after `cert`.
+/// Parses the arguments of `cert`.
 enum CertCommand {
     static let usage = "needletail cert [NAME…] [--out DIR] [--p12]"
 

@@ -5,7 +5,7 @@ public struct CheckRequest: Sendable, Equatable {
     public var repairInto: String?
 }
 
-/// The words after `check`.
+/// Parses the arguments of `check`.
 enum CheckCommand {
     static let usage = "needletail check DIR [--repair OUT]"
 

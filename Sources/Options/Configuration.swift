@@ -15,7 +15,7 @@ public struct Configuration: Sendable {
     public var respListen: Address?
     /// nil: a random id, kept in `dir`.
     public var nodeID: String?
-    /// nil: a share of what the machine or the cgroup has.
+    /// nil: a share of the machine's memory or of the cgroup's limit.
     public var memoryBytesMax: Int?
     /// nil: a share of the memory that is not reserved for records.
     public var clientBytesMax: Int?
@@ -27,7 +27,7 @@ public struct Configuration: Sendable {
     /// The RDB file in `dir` that is imported at the first start.
     public var dumpName = ""
     public var dumpReader = DumpReaderChoice.redis
-    /// As Redis' `notify-keyspace-events`; nil: what CONFIG SET chose last.
+    /// As Redis' `notify-keyspace-events`; nil keeps the last value from CONFIG SET.
     public var keyEvents: String?
     /// `*`, or one origin as browsers send it.
     public var corsOrigin = ""
@@ -35,7 +35,7 @@ public struct Configuration: Sendable {
     public var trustedProxies: [String] = []
     /// nil: requests are not counted.
     public var rate: Rate?
-    /// What one user may own; nil: no limit.
+    /// The per-user quota; nil means no limit.
     public var quotaKeys: Int?
     public var quotaBytes: Int?
     /// nil: accounts, API keys and usage are kept in `dir`.
@@ -102,14 +102,15 @@ public struct Configuration: Sendable {
     public var tlsPKCS12Password: Secret?
 
     // Experts and tests.
-    /// What the drivers are to treat as missing in the kernel.
+    /// The io_uring features to treat as unsupported by the kernel.
     public var ioMask: [IOFeatureName] = []
     public var testRoutes = false
 
     /// For each option that was given, the name of its flag or environment variable.
     var sources: [String: String] = [:]
 
-    /// Under this a shard's own tables would leave hardly any room for records.
+    /// The minimum memory per shard. With less, its internal structures would leave hardly any room
+    /// for records.
     public static let memoryBytesOfShardMin = 4 << 20
 
     /// The defaults of the option table.
@@ -193,10 +194,10 @@ public enum IOChoice: String, Sendable, CaseIterable {
     case uring, epoll
 }
 
-/// What happens to records when there is no room for another.
+/// The eviction policy at the memory limit.
 public enum EvictionChoice: String, Sendable, CaseIterable { case none, lru }
 
-/// Which server is to read the node's RDB files.
+/// The server whose format the node's RDB files use.
 public enum DumpReaderChoice: String, Sendable, CaseIterable { case redis, valkey }
 
 /// Who may create an account.
@@ -219,13 +220,13 @@ public enum WriteChoice: String, Sendable, CaseIterable {
     case owner, authenticated, granted, admin
 }
 
-/// When what was written to the log is synced to the disk.
+/// When the log is synced to disk.
 public enum FsyncPolicy: String, Sendable, CaseIterable {
     /// Before a write is acknowledged. Many writes share one sync.
     case always
     /// Each second.
     case everysec
-    /// When the kernel sees fit.
+    /// The kernel decides when to write to disk.
     case no
 }
 

@@ -4,9 +4,9 @@
 /// one wins, so appended flags can override those of a wrapper script.
 public enum Invocation: Sendable {
     case serve(Configuration)
-    /// `import FILE`: takes an RDB file into the directory.
+    /// `import FILE`: imports an RDB file into the data directory.
     case importDump(String, Configuration)
-    /// `export FILE`: writes an RDB file of what is in the directory.
+    /// `export FILE`: exports the data directory as an RDB file.
     case exportDump(String, Configuration)
     /// `check DIR`: reports the integrity of a data directory.
     case check(CheckRequest)
@@ -221,7 +221,7 @@ private struct Arguments {
     }
 }
 
-/// Which known word a mistyped one was meant to be.
+/// Suggests the known word that is closest to a mistyped one.
 enum Spelling {
     /// Longer words get no suggestion, because the cost is quadratic in the length.
     private static let lengthMax = 40

@@ -22,7 +22,7 @@ public struct Option: Sendable {
     }
 
     public enum Default: Sendable, Equatable {
-        /// Read by the same code as a given value.
+        /// A default text, parsed in the same way as a user's value.
         case value(String)
         /// Depends on the machine; the field stays nil and the node resolves it. The text says how.
         case automatic(String)
@@ -40,7 +40,7 @@ public struct Option: Sendable {
 
     public var isCarriedOut: Bool { section != .later }
 
-    /// What a person typed or would type: `--shards`, `LISTEN`, `JWT_SECRET`.
+    /// The option's name as a user types it: `--shards`, `LISTEN`, `JWT_SECRET`.
     public var spelling: String { way == .flag ? "--\(name)" : name }
 
     /// `alias` is a second environment variable: the name that older products used.
@@ -74,7 +74,7 @@ public struct Meaning: Sendable {
     public let expects: String
     /// A secret's text is never printed, not even in an error message.
     public let isSecret: Bool
-    /// Puts a good value into the configuration; false for a bad one.
+    /// Parses a value and stores it in the configuration. Returns false if it is invalid.
     let read: @Sendable (_ text: String, _ into: inout Configuration) -> Bool
 
     public var takesValue: Bool { !form.isEmpty }
@@ -139,7 +139,7 @@ public struct Meaning: Sendable {
             words.joined(separator: "|"), ValueText.oneOf(words), { Choice(rawValue: $0) }, set)
     }
 
-    /// Words of a choice, with commas between them.
+    /// A comma-separated list of choices.
     static func list<Choice: RawRepresentable<String> & CaseIterable & Sendable>(
         _ set: @escaping @Sendable (inout Configuration, [Choice]) -> Void
     ) -> Meaning {
@@ -164,7 +164,7 @@ public struct Meaning: Sendable {
             { text in Address(text).flatMap { ports.contains($0.port) ? $0 : nil } }, set)
     }
 
-    /// Addresses and blocks of addresses, with commas between them.
+    /// A comma-separated list of addresses and CIDR blocks.
     static func networks(
         _ set: @escaping @Sendable (inout Configuration, [String]) -> Void
     ) -> Meaning {
@@ -208,7 +208,7 @@ public struct Meaning: Sendable {
         }
     }
 
-    /// A secret, because it may have a password in it. libpq reads the rest.
+    /// The URL is a secret, because it may contain a password. libpq does the detailed parsing.
     static func databaseURL(
         _ set: @escaping @Sendable (inout Configuration, Secret) -> Void
     ) -> Meaning {

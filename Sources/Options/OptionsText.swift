@@ -1,10 +1,10 @@
-/// What is printed about the options: `--help`, `--version` and docs/options.md.
+/// Generates the text of `--help`, `--version` and docs/options.md.
 public enum OptionsText {
     /// Bumped by the commit that releases it; CHANGELOG.md has the same heading.
     public static let number = "0.1.0-dev"
     public static let version = "needletail \(number)\n"
 
-    /// Sections of `--help`, in its order. Test rows are left to docs/options.md.
+    /// The sections of `--help`, in order. Test options appear only in docs/options.md.
     private static let helpSections: [Option.Section] = [
         .node, .cluster, .tls, .access, .http, .log, .secret, .expert,
     ]

@@ -51,7 +51,7 @@ extension Configuration {
     /// The rules that a member keeps when it restarts. Its `--token-*` flags replace the saved ones,
     /// because no command changes those.
     public func rules(restartingWith saved: [String]) -> [String] {
-        // Earlier releases saved no `--token-keys`. They followed the flags of each start.
+        // Earlier releases did not save `--token-keys`, and used the flags given at each start.
         let isOutdated = !saved.contains(where: SharedOption.tokenKeys.isSet)
         var rules = saved
         for option in SharedOption.allCases where option != .consistency {
@@ -65,8 +65,8 @@ extension Configuration {
         return rules
     }
 
-    /// Takes the values of a cluster's rules. For each option the last rule counts.
-    /// Returns why this node must not start with them, or nil.
+    /// Applies the cluster's settings. If an option has several rules, the last one wins. Returns
+    /// the reason why this node must not start with them, or nil.
     public mutating func takeOver(
         _ rules: [String], of options: [SharedOption] = SharedOption.allCases
     ) -> String? {
@@ -88,7 +88,7 @@ extension Configuration {
         return contradiction().map { "an option of the cluster conflicts with \($0)" }
     }
 
-    /// False: the option has no such value.
+    /// Returns false if the value is invalid for the option.
     public mutating func set(_ option: SharedOption, to value: String) -> Bool {
         Option.table.first { $0.name == option.rawValue }?.meaning.read(value, &self) ?? false
     }

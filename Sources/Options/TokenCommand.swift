@@ -12,7 +12,7 @@ public struct TokenRequest: Sendable, Equatable {
     public var secret: Secret?
 }
 
-/// The words after `token`.
+/// Parses the arguments of `token`.
 enum TokenCommand {
     static let usage = "needletail token --sub NAME [--read TOPIC]… [--write TOPIC]… [--for TIME]"
 

@@ -93,7 +93,7 @@ enum ValueText {
         return "\"\(shown)\""
     }
 
-    /// The leading digits and dots, and what is left.
+    /// Splits the text into its leading number (digits and dots) and the unit.
     private static func parted(_ text: String) -> (number: Substring, unit: Substring) {
         let end =
             text.firstIndex { !($0 == "." || ($0.isASCII && $0.isNumber)) } ?? text.endIndex

@@ -48,7 +48,7 @@ public struct Parameter: Sendable {
     /// A schema, as JSON.
     public var schema: String
     public var isRequired = false
-    /// Given several times: `?key=a&key=b`.
+    /// The parameter may be repeated: `?key=a&key=b`.
     public var isRepeated = false
 }
 

@@ -157,7 +157,7 @@ extension Paths {
                     "/flights/key/LH454", answer: #"{"message":"Deleted locally"}"#)),
         ])
 
-    /// The same records as those of the table `default`.
+    /// The record operations for the table `default`, under the shorter path `/key/{key}`.
     static let defaultRecord = {
         var path = record
         path.path = "/key/{key}"

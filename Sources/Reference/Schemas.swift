@@ -1,4 +1,4 @@
-/// What requests and replies are made of, as JSON schemas.
+/// The JSON schemas of requests and replies.
 enum Schemas {
     static let userName = #"{"type":"string","pattern":"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"}"#
 

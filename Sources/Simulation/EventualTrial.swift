@@ -58,7 +58,7 @@ public struct EventualTrial {
         case wasRead(Int, run: Int, Origin, [(sequence: UInt64, batch: Batch)])
         case ask(Int, run: Int, of: Int)
         case copy(Int, run: Int, CopyHead, from: Int, thereRun: Int)
-        /// Records are read one key after another, each as it is then.
+        /// One record of a copy. Records are read key by key, each in its state at that moment.
         case copied(Int, run: Int, number: Int, from: Int, thereRun: Int, key: UInt8, Entry?)
         case relay(Int, run: Int, after: Stamp, key: UInt8)
     }
@@ -126,7 +126,7 @@ public struct EventualTrial {
 
     // MARK: Fault injection
 
-    /// These trials have more faults, and calms of any length.
+    /// Whether this trial has more faults, and fault-free periods of any length.
     private var isRough: Bool { seed % 7 == 2 }
 
     private mutating func step() {
@@ -270,7 +270,8 @@ public struct EventualTrial {
         nodes[index].replica = replica(nodes[index].origin, epoch, nodes.map(\.origin), found)
     }
 
-    /// A new disk makes a new member. The administrator waits until the others are all there.
+    /// Replaces a node's disk, which makes it a new member. Like an administrator, this waits until
+    /// all other nodes are up.
     private mutating func wipe(_ index: Int) {
         let others = nodes.indices.filter { $0 != index }
         guard counts.wipes < 3, others.allSatisfy({ nodes[$0].isUp && !nodes[$0].replica.isNew }),
@@ -315,7 +316,7 @@ public struct EventualTrial {
         nodes[index].replica = replica(nodes[index].origin, epoch, nodes.map(\.origin), found)
     }
 
-    /// A write may be lost once it is on no disk, in no memory and not whole in `E`.
+    /// Marks the writes that may be lost: those on no disk, in no memory, and not whole in `E`.
     private mutating func excuseLosses() {
         let known = nodes.reduce(Stamp(rawValue: 0)) { max($0, $1.replica.horizon) }
         let read = engine.filter { subject in
@@ -363,12 +364,12 @@ public struct EventualTrial {
 
     private mutating func deliverOne() {
         guard !flights.isEmpty else { return }
-        // Mostly in order, so that something gets done; sometimes anything.
+        // Deliver mostly in order, so that the trial makes progress. Sometimes pick any message.
         let place = random.below(random.once(in: 3) ? flights.count : min(3, flights.count))
         let flight = flights[place]
         // A message may be delivered twice, with a long delay in between.
         var comesAgain = !isMended && random.once(in: 12)
-        // A relay is the node's own walk over its records, and no message.
+        // A relay is the node's scan of its own records, not a message, so it is never duplicated.
         if case .relay = flight { comesAgain = false }
         if !comesAgain { flights.remove(at: place) }
         deliver(flight)

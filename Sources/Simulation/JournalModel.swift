@@ -20,12 +20,12 @@ struct JournalModel {
         enum Kind {
             case put(Item)
             case evict(upTo: UInt64)
-            /// A transaction's end; no key.
+            /// The end record of a transaction. It has no key.
             case end
         }
         var key: Int
         var kind: Kind
-        /// The transaction it is part of; -1 is none.
+        /// The transaction that the change belongs to; -1: none.
         var transaction = -1
     }
 
@@ -336,7 +336,7 @@ struct JournalModel {
 
     // MARK: Reading
 
-    /// A shard's keyspace, and what it takes to put records into it as a node does.
+    /// A shard's keyspace, with the state to replay log records into it as a node does.
     final class Reader {
         private var keyspace: Keyspace
         private var replay = Replay()
@@ -371,7 +371,7 @@ struct JournalModel {
             return unsafe Key(TableNumber(table), record.key, keyspace.hashing)
         }
 
-        /// nil when the parts of a record don't belong together.
+        /// The record's owner; nil if its key, slot, space and table do not match each other.
         private func owner(_ record: borrowing LogRecord) -> Principal? {
             let key = unsafe JournalModel.keyNumber(record.key)
             guard key >= 0, key < JournalModel.keysMax, record.slot == JournalModel.slots[key],

@@ -168,7 +168,7 @@ struct JournalRun {
         )
     }
 
-    /// A list with a few elements more or fewer, mostly at its ends.
+    /// Makes a change that adds or removes a few elements of a list, mostly at its ends.
     private func splice(
         _ key: Int, _ there: JournalModel.Item, _ list: [UInt64], _ transaction: Int,
         _ random: inout Random
@@ -207,7 +207,7 @@ struct JournalRun {
         )
     }
 
-    /// Asks for room as a node does before it carries a write out.
+    /// Reserves log space, as a node does before a write.
     private func makeRoom(_ shard: Int, _ bytes: Int, _ trial: inout JournalTrial) -> Bool {
         let shell = shells[shard]
         switch shell.log.room(for: bytes) {
@@ -225,7 +225,7 @@ struct JournalRun {
         }
     }
 
-    /// Writes that belong together, on one shard or several, with other things done in between.
+    /// Simulates a transaction on one shard or several, with other actions between its writes.
     private mutating func transaction(_ trial: inout JournalTrial) throws {
         let keys = (0..<2 + trial.random.below(6)).map { _ in
             trial.random.below(JournalModel.keysMax)
@@ -241,7 +241,7 @@ struct JournalRun {
                 case 0: change(trial.random.below(JournalModel.keysMax), &trial)
                 case 1: try flush(trial.random.below(shells.count), &trial)
                 case 2: try beginSync(trial.random.below(shells.count), &trial)
-                // A snapshot may begin now, and walk, but not end.
+                // A snapshot may begin and make progress now, but it must not end.
                 default: if mayWalk { try snapshotStep(&trial) }
                 }
             }
@@ -263,7 +263,7 @@ struct JournalRun {
         return snapshot.ends == nil && snapshot.next.contains { $0 < JournalModel.keysMax }
     }
 
-    /// The end of a shard's turn.
+    /// Simulates the end of a shard's turn.
     private mutating func flush(_ shard: Int, _ trial: inout JournalTrial) throws {
         let log = shells[shard]
         if let growth = log.log.wantsGrowth {

@@ -9,7 +9,7 @@ import Keyspace
 /// positions that the logs reach, and those positions are compared with the durable ones. The first
 /// difference ends the trial.
 public struct JournalTrial {
-    /// What happened, added up over trials.
+    /// Event counts, added up over trials.
     public struct Counts: Sendable {
         public var changes = 0
         public var transactions = 0
@@ -50,14 +50,15 @@ public struct JournalTrial {
         }
     }
 
-    /// What was found wrong.
+    /// A failure that a trial has found.
     public struct Finding: Error, CustomStringConvertible {
         public var seed: UInt64
         public var what: String
         public var description: String { "seed \(seed): \(what)" }
     }
 
-    /// The run is over: the power went, the process was killed, or a disk call failed for good.
+    /// The run has ended: the power failed, the process was killed, or a disk call failed
+    /// permanently.
     struct Over: Error {}
 
     let seed: UInt64
@@ -80,7 +81,7 @@ public struct JournalTrial {
 
     static let sizes = LogWriter.Sizes(firstBytes: 4096, bytesMax: 8192, growthBytes: 4096)
 
-    /// Runs one seed; throws what it finds.
+    /// Runs the trial for one seed. Throws the first failure that it finds.
     public static func run(seed: UInt64) throws(Finding) -> Counts {
         var trial = JournalTrial(seed: seed)
         try trial.run()
@@ -133,10 +134,10 @@ public struct JournalTrial {
         if last == nil { throw finding("the last recovery did not come about") }
     }
 
-    /// What is known of the last run when the next begins.
+    /// The facts about the previous run that the next recovery is checked against.
     struct Past {
         var model: JournalModel.Run
-        /// By shard: where its log has to reach at least.
+        /// For each shard, the position that its log must reach at least.
         var floor: [CommitPosition]
         let synced: [CommitPosition]
         let appended: [CommitPosition]
@@ -172,7 +173,7 @@ public struct JournalTrial {
         fall(&past)
     }
 
-    /// The process is killed, or the power goes.
+    /// Simulates a killed process or a power cut.
     private mutating func fall(_ past: inout Past?) {
         outage.isOver = false
         outage.callsLeft = -1
@@ -263,7 +264,7 @@ public struct JournalTrial {
         return state
     }
 
-    /// How far the logs of the last run reach, by what a recovery found.
+    /// The positions that the previous run's logs reach, according to a recovery.
     private func reach(
         _ past: Past, _ recovery: Recovery, _ verdicts: [[LogSource.Verdict]]
     ) -> [CommitPosition] {

@@ -1,4 +1,4 @@
-/// Numbers that look random and come from a seed: the same seed, the same run.
+/// A seeded pseudo-random generator. The same seed gives the same numbers.
 public struct Random: Sendable {
     private var state: UInt64
 
@@ -12,11 +12,11 @@ public struct Random: Sendable {
         return mixed ^ mixed >> 31
     }
 
-    /// From 0 to below `bound`.
+    /// A random number in `0..<bound`.
     public mutating func below(_ bound: Int) -> Int {
         bound <= 1 ? 0 : Int(next() % UInt64(bound))
     }
 
-    /// True once in `times`.
+    /// True with a probability of 1 in `times`.
     public mutating func once(in times: Int) -> Bool { below(times) == 0 }
 }

@@ -14,9 +14,9 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
 
     private final class Inode {
         var bytes: [UInt8] = []
-        /// What a power cut leaves for certain: the bytes as of the last sync.
+        /// The bytes as of the last sync. They always survive a power cut.
         var durable: [UInt8] = []
-        /// Sectors written since.
+        /// The sectors written since the last sync.
         var dirty: Set<Int> = []
         var isDirty: Bool { !dirty.isEmpty || bytes.count != durable.count }
         /// Preallocated space also counts as used.
@@ -40,7 +40,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
     private var nextFile: Int32 = 3
     private var random: Random
     public var fault: Fault?
-    /// How much all files may take together.
+    /// The size limit for all files together, in bytes.
     public var capacity = Int.max
     public private(set) var calls = 0
     public private(set) var syncs = 0
@@ -63,11 +63,11 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
 
     // MARK: Test controls
 
-    /// The power goes and comes back. Open files are gone.
+    /// Simulates a power cut and a restart. Open files are closed.
     public func cutPower() {
         var after = durableNames
-        // Entries of a directory become durable in any order and number; what builds on one that
-        // was lost is lost too.
+        // Any subset of the unsynced directory changes may survive. A rename is lost if the change
+        // that it depends on is lost.
         for (_, entry) in pending where random.once(in: 2) {
             switch entry {
             case .link(let path, let inode): after[path] = inode
@@ -96,7 +96,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
         if inode.bytes.count != after.count, random.once(in: 2) {
             resize(&after, inode.bytes.count)
         }
-        // Sometimes all is lost, sometimes nothing; mostly some is.
+        // A file loses all of its unsynced sectors, none of them, or (most often) a random subset.
         let mood = random.below(4)
         for sector in inode.dirty.sorted() {
             let survives =
@@ -228,7 +228,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
             try grow(inode, to: offset + bytes.count, .write, path)
             unsafe store(inode, offset, bytes, bytes.count)
         } catch {
-            // Some of it may have arrived before the failure.
+            // A part of the bytes may have been written before the failure.
             if let inode = open[file.number]?.inode, offset <= inode.bytes.count {
                 let part = min(random.below(bytes.count + 1), inode.bytes.count - offset)
                 unsafe store(inode, offset, bytes, part)

@@ -1,7 +1,7 @@
 import Cluster
 import Keyspace
 
-/// The disk of a simulated node: what was journaled, in order, and how much of it is safe.
+/// The disk of a simulated node: its journal, in order, and how much of the journal is synced.
 struct SimulatedRecords: Records {
     enum Item {
         case merged(Entry)
@@ -169,14 +169,15 @@ extension Entry {
     }
 }
 
-/// A subject of the simulated engine: appended to with an expected sequence, cut off at its front.
+/// A subject of the simulated engine. An append names the sequence that it expects, and trimming
+/// removes the oldest messages.
 struct SimulatedSubject<Message> {
     private(set) var messages: [(sequence: UInt64, previous: UInt64, message: Message)] = []
     private(set) var last: UInt64 = 0
 
     mutating func append(_ message: Message, expecting: UInt64) -> Appended {
         guard expecting == last else { return .refused(last: last) }
-        // Other subjects of the stream have sequences, too.
+        // Skip some sequences, as if other subjects of the stream had used them.
         last += expecting % 3 + 1
         messages.append((last, expecting, message))
         return .stored(last)

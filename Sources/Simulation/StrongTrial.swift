@@ -27,7 +27,7 @@ public struct StrongTrial {
     private enum Operation: Sendable {
         case read(Int)
         case append(Int, UInt8)
-        /// Only if the list has this many elements.
+        /// Appends only if the list has `count` elements.
         case appendIf(Int, UInt8, count: Int)
 
         var key: Int {
@@ -337,7 +337,7 @@ public struct StrongTrial {
         for _ in 0..<100 {
             moment += 1
             now += 400
-            // A read makes every node see the end.
+            // A read on every node makes it catch up with the last message.
             if moment % 8 == 0 || !calls.contains(where: { $0.begun >= moment - 8 }) {
                 for index in nodes.indices {
                     nodes[index].group.submit(.read(0), ticket: UInt64(calls.count))

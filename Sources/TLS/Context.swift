@@ -10,10 +10,10 @@ public enum TLSApplication: String, Sendable, CaseIterable {
     case needletail
 }
 
-/// Everything that a node's secure connections have in common.
+/// The TLS configuration that all of a node's connections share.
 ///
 /// It never changes, so all threads use it without a lock. A renewed certificate or a new ticket
-/// key makes another context; connections that exist go on with theirs.
+/// key creates a new context. Existing connections keep the old one.
 @safe public final class TLSContext: @unchecked Sendable {
     let handle: OpaquePointer
     /// The data for OpenSSL's callbacks. It lives as long as any connection uses the context.
@@ -204,7 +204,8 @@ private func isName(_ name: UnsafeMutablePointer<UInt8>, of key: [UInt8], _ coun
     (0..<count).allSatisfy { unsafe name[$0] == key[$0] }
 }
 
-/// HMAC with SHA-256 and 32 bytes of key. The parameters point to their names, so these are static.
+/// Configures HMAC-SHA256 with a 32-byte key. The parameter names must be static, because OpenSSL
+/// does not copy them.
 private func setCode(_ code: OpaquePointer?, key: UnsafeMutablePointer<UInt8>) -> Bool {
     var parameters = unsafe [
         OSSL_PARAM_construct_octet_string(characters("key"), key, 32),

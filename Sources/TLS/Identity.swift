@@ -20,7 +20,7 @@ internal import Glibc
         unsafe chain.forEach { unsafe X509_free($0) }
     }
 
-    /// From the two files that certbot and most authorities give out: `fullchain.pem` and
+    /// Loads the two PEM files that certbot and most authorities issue: `fullchain.pem` and
     /// `privkey.pem`.
     public static func pem(
         certificates: [UInt8], key: [UInt8]
@@ -106,7 +106,7 @@ func readCertificates(_ pem: [UInt8]) -> [OpaquePointer] {
     unsafe withBIO(of: pem) { bio in
         var found: [OpaquePointer] = unsafe []
         while let next = unsafe PEM_read_bio_X509(bio, nil, nil, nil) { unsafe found.append(next) }
-        // The end of the text is an error to OpenSSL.
+        // OpenSSL reports the end of the input as an error, so clear it.
         ERR_clear_error()
         return unsafe found
     }

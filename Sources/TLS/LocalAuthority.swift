@@ -146,7 +146,7 @@ import Invariant
     }
 
     private static func sign(_ certificate: OpaquePointer, with key: OpaquePointer) {
-        // Ed25519 has its own hash.
+        // Ed25519 has a built-in hash, so OpenSSL must get no digest.
         let hash = unsafe EVP_PKEY_get_base_id(key) == EVP_PKEY_ED25519 ? nil : EVP_sha256()
         unsafe invariant(X509_sign(certificate, key, hash) > 0, "OpenSSL cannot sign")
     }

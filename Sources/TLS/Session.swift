@@ -9,7 +9,8 @@ import Invariant
 /// the owner calls `takeOutput`, and those bytes stay valid until `outputSent`. So one send is in
 /// flight at a time, and an idle session holds no buffer.
 ///
-/// A handle: copies mean the same session. `free` ends it. One thread at a time may use it.
+/// This struct is a handle: its copies refer to the same session. `free` ends it. One thread at a
+/// time may use it.
 @safe public struct TLSSession {
     private let state: UnsafeMutablePointer<State>
 
@@ -53,7 +54,7 @@ import Invariant
 
         /// No further ClientHello can arrive.
         private var isOver = false
-        /// How many bytes of the two headers have been seen.
+        /// How many bytes of the record header and the handshake header have arrived.
         private var seen = 0
         private var type: UInt8 = 0
         private var recordBytes = 0
@@ -114,7 +115,8 @@ import Invariant
             } else if changedCipher, encryptsAtOnce {
                 isOver = true
             } else {
-                // A shorter record would have the rest of the length in the next one.
+                // Refuse a record that is too short for the handshake header: its length field
+                // would be split across records.
                 return recordBytes >= Self.helloHeaderBytes
             }
             return true
@@ -188,7 +190,7 @@ import Invariant
     /// Whether the client resumed an earlier session.
     public var isResumed: Bool { unsafe SSL_session_reused(state.pointee.handle) == 1 }
 
-    /// `TLSv1.3`, say.
+    /// The protocol version, such as `TLSv1.3`.
     public var version: String { unsafe String(cString: SSL_get_version(state.pointee.handle)) }
 
     /// OpenSSL's reason for the failure, for the log.
@@ -269,7 +271,7 @@ import Invariant
         return true
     }
 
-    /// A peer that sends no more may still read.
+    /// Whether data can be sent. A peer that has closed its side may still read.
     public var canWrite: Bool {
         unsafe (state.pointee.phase == .open || state.pointee.phase == .ended)
             && !state.pointee.hasSentCloseNotify

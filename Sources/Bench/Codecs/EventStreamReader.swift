@@ -39,7 +39,7 @@ import Glibc
     private var keptCapacity = 0
     /// The offset of the first incomplete line in the buffered bytes.
     private var lineStart = 0
-    /// The bytes ended with a carriage return: a line feed that follows belongs to it.
+    /// The last input ended with CR, so a leading LF in the next input is part of that line ending.
     private var endedInReturn = false
 
     var isAtRest: Bool { keptCount == 0 }
@@ -114,7 +114,7 @@ import Glibc
         return nil
     }
 
-    /// The place of the line feed or carriage return that ends the line.
+    /// The offset of the line feed or carriage return that ends the line.
     private static func lineEnd(
         _ bytes: UnsafeMutablePointer<UInt8>, from start: Int, _ count: Int
     ) -> Int? {

@@ -5,7 +5,7 @@ struct ReplyStep {
     enum Kind {
         /// All bytes are consumed, and the reply is incomplete.
         case needMore
-        /// Body bytes, and more of the same reply to come.
+        /// The step carries body bytes, and the reply continues.
         case piece
         /// The reply is complete. This step carries its last body bytes.
         case reply

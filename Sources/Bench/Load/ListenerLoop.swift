@@ -32,7 +32,7 @@ import Synchronization
         var stream: EventStreamReader
         var webSocket: WebSocketReader
         var account: Account
-        /// Reads nothing while events are written.
+        /// This listener pauses reading while events are published.
         var isStopped: Bool
         var wasTold: Bool
         var isSettled: Bool
@@ -73,7 +73,7 @@ import Synchronization
     private let plan: Plan
     private let peer: Peer
     private let log: EventLog?
-    /// Copied to a local before anything is added to it: ThreadSanitizer's build breaks otherwise.
+    /// Copy this pointer to a local before updating a counter, or the ThreadSanitizer build breaks.
     private let figures: UnsafeMutablePointer<ListenerFigures>
     private let control: UnsafeMutablePointer<RunControl>
     private let subscription: SubscriptionText
@@ -242,7 +242,7 @@ import Synchronization
     }
 
     /// Whether every event was received or reported as skipped, and every listener has the newest
-    /// state. Both are checked, because the skipped events may be those of others.
+    /// state. Both are checked, because a reported skip count may include other events.
     private func isComplete(_ taken: [UInt32]) -> Bool {
         for index in 0..<plan.listeners {
             let account = unsafe (slots + index).pointee.account

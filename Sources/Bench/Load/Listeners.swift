@@ -103,7 +103,7 @@ import Synchronization
     }
 }
 
-/// Everything a listening thread is given.
+/// The arguments of a listening thread.
 @safe private struct ListenerStart: @unchecked Sendable {
     let plan: ListenerLoop.Plan
     let peer: Peer

@@ -1,4 +1,4 @@
-/// What one thread is to send.
+/// The load that one thread must send.
 struct LoadPlan: Sendable {
     enum Language: Sendable { case http, resp }
 
@@ -12,7 +12,7 @@ struct LoadPlan: Sendable {
     /// The share of requests that read.
     var readShare = 1.0
 
-    /// Requests a second of all threads together; nil is a closed loop.
+    /// Requests per second of all threads together; nil means a closed loop.
     var rate: Double? = nil
     var arrivals = Arrivals.Kind.poisson
 

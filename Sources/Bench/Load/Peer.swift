@@ -10,7 +10,7 @@ struct Peer: Sendable {
     /// How many source addresses connections are spread over; 1 leaves it to the kernel.
     ///
     /// One address has some 28,000 ports to one server, and each that closes is held for a minute.
-    /// The machine owns all of 127.0.0.0/8, so on loopback there need be no shortage.
+    /// On loopback, all of 127.0.0.0/8 can serve as source addresses, which avoids a shortage.
     let sources: Int
 
     /// A connect that takes longer than this has failed: the server's queue is full.
@@ -67,7 +67,8 @@ struct Peer: Sendable {
         unsafe setsockopt(
             fd, SOL_SOCKET, SO_SNDTIMEO, &limit, socklen_t(MemoryLayout<timeval>.size))
         if sources > 1 {
-            // The port is then chosen at connect, among all that are free towards this server.
+            // This delays the choice of a port until connect, so a port must be unique only per
+            // server.
             unsafe setsockopt(fd, Int32(IPPROTO_IP), Self.bindAddressNoPort, &on, size)
             var own = sockaddr_in()
             own.sin_family = sa_family_t(AF_INET)

@@ -13,7 +13,7 @@ import Synchronization
     /// One request that has no reply yet.
     struct Pending {
         var startNs: UInt64
-        /// The number of a published event, with `eventMark`; 0 otherwise.
+        /// The number of the published event, if this request publishes one.
         var event: UInt32
         var isWrite: Bool
     }
@@ -41,7 +41,7 @@ import Synchronization
     private let peer: Peer
     private let driver: Driver
     private let secure: SecureConnections?
-    /// Copied to a local before anything is added to it: ThreadSanitizer's build breaks otherwise.
+    /// Copy this pointer to a local before updating a counter, or the ThreadSanitizer build breaks.
     private let figures: UnsafeMutablePointer<ThreadFigures>
     private let control: UnsafeMutablePointer<RunControl>
     private let events: EventLog?
@@ -400,7 +400,7 @@ import Synchronization
         while idleCount > 0, arrivals.nextNs <= nowNs, arrivals.nextNs < untilNs, !isSpent {
             idleCount -= 1
             let index = unsafe idle[idleCount]
-            // A connection that closed while it was free is not in the list, see `close`.
+            // Every connection in the idle list is open, because `close` removes its entry.
             let slot = unsafe slots + Int(index)
             let first = unsafe pending + Int(index) * plan.pipeline
             var count = 0
@@ -503,7 +503,8 @@ import Synchronization
         } catch {}
     }
 
-    /// The server has ended the connection, or it broke. A reply without a length ends with it.
+    /// Handles a connection that the server closed or that broke. This completes a reply that has
+    /// no length.
     private mutating func ended(_ index: UInt32) {
         let figures = unsafe self.figures
         let slot = unsafe slots + Int(index)

@@ -92,7 +92,7 @@ import Glibc
         guard keyPlace >= 0 else { return }
         var rest = key
         var digit = Self.keyDigits
-        // The template's own digits are zeroes.
+        // The template is filled with zeros, so leading zeros need no writing.
         while rest > 0 {
             digit -= 1
             let next = rest / 10

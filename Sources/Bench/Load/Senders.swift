@@ -145,7 +145,7 @@ struct RequestTexts: Sendable {
         return nil
     }
 
-    /// After `join`: what all threads counted.
+    /// The combined counters of all threads. Call this after `join`.
     func merged() -> ThreadFigures {
         var all = ThreadFigures()
         for place in 0..<count { unsafe all.merge(figures[place]) }
@@ -176,7 +176,7 @@ final class ThreadHandle: Sendable {
     }
 }
 
-/// Everything a sending thread is given.
+/// The arguments of a sending thread.
 @safe private struct SenderStart: @unchecked Sendable {
     let plan: LoadPlan
     let texts: RequestTexts
@@ -242,7 +242,7 @@ enum ThreadClock {
     /// kernel refuses, the effect shows in the reported lateness.
     static func wakePrecisely() {
         var link = [CChar](repeating: 0, count: 64)
-        // "PID/task/TID"
+        // The link's target has the form "PID/task/TID".
         guard unsafe readlink("/proc/thread-self", &link, link.count - 1) > 0 else { return }
         let text = String(
             decoding: link.prefix { $0 != 0 }.map { UInt8(bitPattern: $0) }, as: UTF8.self)

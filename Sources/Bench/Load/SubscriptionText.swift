@@ -28,11 +28,11 @@ struct SubscriptionText: Sendable {
     /// The status that opens a stream.
     var status: UInt16 { isWebSocket ? 101 : 200 }
 
-    /// The same request with the id in it: a browser's `Last-Event-ID`, or for a WebSocket, where
-    /// a browser can set no header, `lastEventId` in the query.
+    /// Adds the id to resume from to the request, as `Last-Event-ID`. A WebSocket uses
+    /// `lastEventId` in the query, because browsers cannot set its headers.
     func resuming(_ request: [UInt8], from id: [UInt8]) -> [UInt8] {
         guard isWebSocket else {
-            // Before the empty line that ends the head.
+            // Insert the field before the empty line that ends the head.
             return Array(request[..<(request.count - 2)]) + Array("Last-Event-ID: ".utf8) + id
                 + Array("\r\n\r\n".utf8)
         }
@@ -134,7 +134,8 @@ struct SubscriptionText: Sendable {
         unsafe count == word.utf8CodeUnitCount && memcmp(text, word.utf8Start, count) == 0
     }
 
-    /// Finds `word` in the text. It begins with a quotation mark, which is rare in the text.
+    /// Finds `word` in the text. `word` must begin with a quotation mark, which the search looks
+    /// for first.
     private static func place(
         of word: StaticString, _ text: UnsafeMutablePointer<UInt8>, _ count: Int
     ) -> Int? {

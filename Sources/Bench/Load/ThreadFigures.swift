@@ -16,7 +16,7 @@ struct ThreadFigures: ~Copyable {
     var intended: UInt64 = 0
     /// Replies by the first digit of their status; RESP counts as 2, its errors as 5.
     var statuses = InlineArray<6, UInt64>(repeating: 0)
-    /// RESP's nil, for a key that is not there.
+    /// The number of RESP nil replies, for missing keys.
     var absent: UInt64 = 0
     var bytesIn: UInt64 = 0
 
@@ -63,7 +63,7 @@ struct ThreadFigures: ~Copyable {
 struct RunControl: ~Copyable {
     /// Threads that have their connections, or have failed to make them.
     let ready = Atomic<Int>(0)
-    /// 0 until all are ready; `.max` when the run is called off.
+    /// The start time: 0 until all threads are ready, `.max` if the run is cancelled.
     let startNs = Atomic<UInt64>(0)
     /// How many sending threads have finished. After the last, listeners may stop once they have
     /// received everything.

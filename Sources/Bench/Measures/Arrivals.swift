@@ -1,6 +1,6 @@
 import Glibc
 
-/// When requests are meant to be sent in an open loop, whatever the server does.
+/// The scheduled send times of an open loop. They do not depend on the server's replies.
 ///
 /// Latency is counted from these moments. A generator that waited for the server and counted from
 /// the actual send would leave out just those requests that a stall held up.

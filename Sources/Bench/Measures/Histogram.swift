@@ -1,4 +1,4 @@
-/// How often each value occurred, in buckets that are never wider than 1/128 of their values.
+/// A histogram with buckets that are never wider than 1/128 of their values.
 ///
 /// A percentile is answered with the middle of its bucket, so it is within 0.4 % of what sorting
 /// all values would give, whatever their number; minimum, maximum, count and sum are exact.
@@ -69,7 +69,7 @@
         return maximum
     }
 
-    /// The buckets that hold anything: their lowest value and how many values they have.
+    /// The non-empty buckets, each with its lowest value and its count.
     var occupied: [(value: UInt64, count: UInt64)] {
         (0..<Self.bucketCount).compactMap { index in
             let count = unsafe buckets[index]

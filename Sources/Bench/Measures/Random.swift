@@ -27,7 +27,7 @@ struct Random {
     }
 }
 
-/// Which key the next request is for.
+/// Chooses the key of each request.
 struct KeyChoice {
     enum Distribution: String, CaseIterable { case uniform, zipf, sequential }
 
@@ -37,8 +37,8 @@ struct KeyChoice {
     private var place: UInt32
     private let step: UInt32
 
-    /// Sequential choices of several threads divide the keys: each begins at its own number and
-    /// steps over those of the others.
+    /// In sequential mode the threads share the keys: each starts at its own number and skips the
+    /// keys of the other threads.
     init(_ distribution: Distribution, count: Int, exponent: Double, thread: Int, threads: Int) {
         self.distribution = distribution
         self.count = UInt32(count)

@@ -42,7 +42,7 @@ import Glibc
         "vice",
     ]
 
-    /// Words one after another, each with a space, and where each begins.
+    /// All words, each followed by a space, and their start offsets.
     private let bytes: [UInt8]
     private let starts: [UInt32]
     private let draws: [UInt16]
@@ -87,7 +87,8 @@ import Glibc
         self.draws = draws
     }
 
-    /// The same text for the same seed; the last word is cut where the room ends.
+    /// Fills `count` bytes with words, and truncates the last one. The same seed gives the same
+    /// text.
     func fill(_ place: UnsafeMutablePointer<UInt8>, _ count: Int, seed: UInt64) {
         var random = Random(seed: seed)
         var bits: UInt64 = 0

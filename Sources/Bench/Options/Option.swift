@@ -12,7 +12,7 @@ struct Option: Sendable {
 
     let name: String
     let section: Section
-    /// How the value is written in `--help`; empty for one that takes none.
+    /// The value's placeholder in `--help`; empty if the option takes no value.
     let form: String
     let expects: String
     let doc: String

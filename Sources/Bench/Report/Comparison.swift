@@ -5,7 +5,7 @@ struct Comparison {
     private let first: JSONValue
     private let second: JSONValue
 
-    /// Results hold a histogram's buckets and little else.
+    /// A generous limit: a result file holds little more than histogram buckets.
     private static let fileBytesMax = 16 << 20
 
     static func read(_ first: String, _ second: String) throws(UsageError) -> Comparison {

@@ -1,4 +1,4 @@
-/// What a run found, ready to be printed: for people as a table, for programs as JSON.
+/// The results of a run, printable as a table or as JSON.
 struct Report {
     /// A latency's distribution, all in nanoseconds.
     struct Latency {
@@ -12,7 +12,7 @@ struct Report {
         let minimum: UInt64
         let maximum: UInt64
         let percentiles: [UInt64]
-        /// So that results of several runs can be merged without loss.
+        /// The raw buckets, so that results of several runs can be merged without loss.
         let buckets: [(value: UInt64, count: UInt64)]
 
         init(_ name: String, _ histogram: borrowing Histogram) {
@@ -48,7 +48,7 @@ struct Report {
     var command: String
     var target: String
     var label: String
-    /// How it was run: `closed loop`, `64 connections`.
+    /// The run's parameters, such as `closed loop` and `64 connections`.
     var conditions: [String] = []
     var figures: [Figure] = []
     var latencies: [Latency] = []

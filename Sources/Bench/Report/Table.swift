@@ -1,4 +1,4 @@
-/// The result for people.
+/// Formats the report as a table for people.
 extension Report {
     var table: String {
         var text = "\(command) \(target)\(label.isEmpty ? "" : "  [\(label)]")\n"

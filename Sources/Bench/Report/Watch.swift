@@ -9,7 +9,7 @@ struct Watch {
     private(set) var first = ServerFigures()
     private(set) var last = ServerFigures()
     private(set) var seconds = 0.0
-    /// Processor seconds of everything but this process and the server.
+    /// The CPU seconds used by all processes other than this one and the server.
     private(set) var strangersSeconds: Double?
 
     private let settings: Settings
@@ -78,7 +78,7 @@ struct Watch {
         Output.error(Cells.left(text, 60))
     }
 
-    /// Processor seconds of the machine that were neither idle, nor ours, nor the server's.
+    /// The machine's busy CPU seconds, minus those of this process and the server.
     private func strangers(_ server: ServerFigures) -> Double {
         guard settings.pid != nil, let stat = SmallFile.text("/proc/stat"),
             let line = stat.split(separator: "\n").first
@@ -110,7 +110,7 @@ enum Interrupt {
     }
 }
 
-/// Text to the two standard streams.
+/// Writes text to stdout and stderr.
 enum Output {
     static func error(_ text: String) { put(text, to: 2) }
 

@@ -15,7 +15,7 @@ struct NodeProcess {
 
     private static let readySecondsMax: UInt64 = 60
     private static let pollUs: UInt32 = 500
-    /// The node promises to be gone within 10 s of SIGTERM.
+    /// How long to wait for the node to exit. It promises to exit within 10 s of SIGTERM.
     private static let endSecondsMax: UInt64 = 15
 
     /// `launcher` receives the node's command line and execs it, for example with limits or CPU

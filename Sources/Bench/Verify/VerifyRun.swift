@@ -187,7 +187,7 @@ struct VerifyRun {
             times.append(try node.start())
         }
         times.sort()
-        // A node that starts quickly because it has forgotten everything has not kept the promise.
+        // A fast restart counts only if the node still has its records.
         let keys = try keys(node)
         return Verdicts.Line(
             promise: promise, measured: times[times.count / 2],

@@ -67,7 +67,7 @@ enum Doctor {
         guard link.send(Array(request.utf8)) else {
             return .failure(LinkFailure("the connection was closed before the request was sent"))
         }
-        // The query may hold a token.
+        // Do not print the query, because it may hold a token.
         let path = address.target.prefix { $0 != "?" }
         Program.printError("Watching \(address.authority)\(path) for \(seconds) s.")
         var observer = ReplyObserver()

@@ -1,4 +1,4 @@
-/// What a stream of live updates looked like from outside: its head, and when bytes came.
+/// A client's observation of a live stream: its head, and the arrival times of its bytes.
 struct Observation: Equatable {
     enum End: Equatable {
         /// The stream was still open when the observation ended.
@@ -8,9 +8,9 @@ struct Observation: Equatable {
     }
 
     var status = 0
-    /// Names in lower case.
+    /// The header fields, with their names in lower case.
     var fields: [String: String] = [:]
-    /// From the request to the head.
+    /// The time from the request to the reply's head.
     var headMs = 0
     /// When bytes of the body came, counted from the request.
     var arrivalsMs: [Int] = []
@@ -20,7 +20,7 @@ struct Observation: Equatable {
     /// How long the stream was watched.
     var watchedMs = 0
 
-    /// A stream has no length.
+    /// Whether the reply has a Content-Length, which a real stream never has.
     var hasLength: Bool { fields["content-length"] != nil }
 }
 
@@ -63,7 +63,7 @@ struct ReplyObserver {
     }
 
     private mutating func readHead(_ text: String) -> Bool {
-        // A line break is one character of a Swift string.
+        // Swift treats CRLF as a single character.
         let lines = text.split(separator: "\r\n")
         guard let first = lines.first, first.hasPrefix("HTTP/1."),
             let status = Int(first.dropFirst(9).prefix(3))

@@ -16,7 +16,7 @@ struct WebAddress: Equatable {
         target = path.hasPrefix("/") ? String(path) : "/" + path
         var place = rest[..<end]
         port = isSecure ? 443 : 80
-        // The colons of an IPv6 address stand in brackets.
+        // Colons inside brackets belong to an IPv6 address, not to the port.
         if let colon = place.lastIndex(of: ":"), place.last != "]" {
             guard let number = UInt16(place[place.index(after: colon)...]), number > 0 else {
                 return nil

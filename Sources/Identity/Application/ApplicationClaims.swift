@@ -89,7 +89,7 @@ public struct ApplicationClaims: Equatable, Sendable {
     }
 }
 
-/// The topics of a token, from its own members or from RFC 9396's.
+/// The topic lists of a token, from its own claims or from `authorization_details` (RFC 9396).
 private struct TopicLists {
     var read: TopicList?
     var write: TopicList?

@@ -1,7 +1,8 @@
 public enum ApplicationVerdict: Equatable, Sendable {
     case valid(ApplicationClaims)
     case refused(TokenRefusal)
-    /// No key here has the token's `kid`: it may have been published since the keys were read.
+    /// No known key has the token's `kid`. The key may have been published after the keys were
+    /// loaded.
     case unknownKey
 }
 

@@ -32,7 +32,7 @@ struct JSONObject {
         members = found
     }
 
-    /// In the order in which they were written.
+    /// The member names, in source order.
     var names: [String] { members.map { String(decoding: $0.name, as: UTF8.self) } }
 
     /// A member's value as it was written.

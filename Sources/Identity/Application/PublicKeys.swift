@@ -93,7 +93,7 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
     ) -> Bool {
         guard let context = unsafe EVP_MD_CTX_new() else { return false }
         defer { unsafe EVP_MD_CTX_free(context) }
-        // Ed25519 hashes by itself.
+        // Ed25519 has a built-in hash, so OpenSSL must get no digest.
         let hash = unsafe algorithm == .edDSA ? nil : EVP_sha256()
         guard unsafe EVP_DigestVerifyInit(context, nil, hash, nil, key) == 1 else { return false }
         var given: [UInt8] = []
@@ -111,8 +111,8 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
         }
     }
 
-    /// A token has the two numbers of an ECDSA signature side by side, 32 bytes each (RFC 7518
-    /// section 3.4); OpenSSL wants them as DER.
+    /// Converts an ECDSA signature to DER for OpenSSL. A token holds its two numbers side by side,
+    /// 32 bytes each (RFC 7518 section 3.4).
     private static func der(ofPair pair: [UInt8]) -> [UInt8]? {
         guard pair.count == 64, let signature = unsafe ECDSA_SIG_new() else { return nil }
         defer { unsafe ECDSA_SIG_free(signature) }

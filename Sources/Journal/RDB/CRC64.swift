@@ -8,8 +8,7 @@ public struct CRC64: Equatable, Sendable {
     /// 0xad93d23594c935a9 with its bits in reverse.
     private static let polynomial: UInt64 = 0x95AC_9329_AC4B_C9B5
 
-    /// Eight tables of 256: the first for one byte, the others for a byte that has one to seven
-    /// more behind it, so that eight bytes cost one round instead of eight.
+    /// Eight tables of 256 entries (slicing-by-8), so that one round processes eight bytes.
     private static let tables: [UInt64] = {
         var tables = [UInt64](repeating: 0, count: 8 * 256)
         for byte in 0..<256 {

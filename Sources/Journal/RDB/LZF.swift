@@ -67,8 +67,8 @@ enum LZF {
         guard bytes.count > bytesMin else { return nil }
         var packed: [UInt8] = []
         packed.reserveCapacity(bytes.count)
-        // Where three bytes with this hash were seen last. A short string gets a small table: to
-        // clear a large one would take longer than to pack it.
+        // The last offset of each three-byte hash. A short string gets a small table, because
+        // clearing a large one would take longer than compressing the string.
         let bits = min(12, Int.bitWidth - bytes.count.leadingZeroBitCount)
         var places = [Int32](repeating: -1, count: 1 << bits)
         let shift = UInt32(32 - bits)

@@ -67,7 +67,7 @@ public struct RDBLimits: Sendable {
 
     /// The overhead counted per element, since even empty strings take memory.
     static let elementCostBytes = 8
-    /// All libraries of functions together.
+    /// The limit on the total size of all function libraries.
     public static let librariesBytesMax = 16 << 20
 }
 
@@ -117,7 +117,7 @@ public struct RDBTotals: Equatable, Sendable {
     }
 }
 
-/// The numbers of the format, as rdb.h of Redis 7 and 8 has them.
+/// The format's constants, from rdb.h of Redis 7 and 8.
 enum RDBFormat {
     static let magic = Array("REDIS".utf8)
     static let valkeyMagic = Array("VALKEY".utf8)
@@ -126,8 +126,8 @@ enum RDBFormat {
     static let valkeyVersions = 80...81
     /// Redis 7.4 and 8 write 12; the reader supports its additions to version 11.
     static let versionReadMax = 12
-    /// Redis 7.0 reads no more than 10, and only a hash whose fields expire needs more. Redis 7.4 takes
-    /// one in a file of any version.
+    /// Redis 7.0 reads versions up to 10. Only hashes with expiring fields need a later format, and
+    /// Redis 7.4 accepts those in a file of any version.
     static let versionWritten = 10
     /// Files before version 5 end without a checksum.
     static let versionWithChecksum = 5

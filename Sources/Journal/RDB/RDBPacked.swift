@@ -1,4 +1,4 @@
-/// The two packings in which Redis keeps a small list in one piece of memory, read back.
+/// Decodes ziplists and listpacks, Redis' two compact encodings of small collections.
 ///
 /// Both are dumps of memory, so every length in them is distrusted: it must stay in bounds, and
 /// redundant fields must agree. A nil result means damage.
@@ -13,7 +13,7 @@ enum RDBPacked {
     private static let listpackHeaderCount = 6
     private static let ziplistHeaderCount = 10
     private static let terminator: UInt8 = 0xFF
-    /// A count that did not fit its two bytes: the elements have to be counted.
+    /// Marks a count that did not fit into two bytes. The reader must count the elements itself.
     private static let countUnknown = 0xFFFF
 
     static func listpack(_ bytes: [UInt8], _ take: Taking) -> Verdict {
@@ -41,7 +41,7 @@ enum RDBPacked {
         return counted == countUnknown || counted == count ? .whole : .damaged
     }
 
-    /// How long an entry's head and its body are, and its value where it is a number.
+    /// The lengths of an entry's header and body, and its value if it is a number.
     private typealias Entry = (head: Int, body: Int, number: Int64?)
 
     private static func listpackEntry(_ bytes: [UInt8], _ at: Int, _ end: Int) -> Entry? {

@@ -64,7 +64,8 @@ public enum RDBPayload {
         return reader.libraries
     }
 
-    /// A reader of a file that has this payload alone, with `key` inserted after its first byte.
+    /// Wraps the payload as an RDB file and returns a reader for it. `key` is inserted after the
+    /// payload's first byte.
     private static func reader(
         of payload: UnsafeRawBufferPointer, key: [UInt8], _ limits: RDBLimits
     ) throws(Refusal) -> RDBReader {

@@ -1,4 +1,4 @@
-/// Reads an RDB file that comes in windows of any size, one entry at a time.
+/// Reads an RDB file that arrives in chunks of any size, one entry at a time.
 ///
 /// The file is untrusted: each length is checked against the limits before allocating, and
 /// redundant fields must agree. Unsupported types are skipped and counted. Memory use is bounded by
@@ -45,7 +45,7 @@ public struct RDBReader {
     private var at = 0
     /// Where in the file `bytes` begins.
     private var base: UInt64 = 0
-    /// Up to here, the bytes are in the checksum.
+    /// The checksum covers the bytes up to this offset.
     private var summed = 0
     private var checksum = CRC64()
     /// The number of upcoming bytes to skip.
@@ -66,14 +66,14 @@ public struct RDBReader {
     /// The scores of a sorted set that encodes them separately from its elements.
     private var scores: [Double] = []
     private var endsMs: [Int64] = []
-    /// What a `fieldEnd` of 1 stands for.
+    /// The base time of relative field expiries: a `fieldEnd` of 1 means this time.
     private var earliestEndMs: UInt64 = 1
     private var listBytes = 0
     private var fate = Fate.kept
 
     private enum State { case header, body, checksum, ended, damaged(RDBDamage) }
 
-    /// What becomes of the record being read.
+    /// Whether the current record is kept, or why it is skipped.
     private enum Fate { case kept, valueTooLong, keyTooLong, keyEmpty }
 
     /// A sequence of parts, and how many repetitions remain.
@@ -391,7 +391,7 @@ public struct RDBReader {
             return true
         case .binaryFieldEnd:
             guard let bits = takeWord(8) else { return false }
-            // Here -1 is never, and 0 is long ago.
+            // In this encoding -1 means no expiry, and 0 means already expired.
             if fate == .kept { endsMs.append(bits == .max ? 0 : Int64(bitPattern: max(1, bits))) }
             return true
         case .library: return try readLibrary()
@@ -447,8 +447,8 @@ public struct RDBReader {
         }
     }
 
-    /// One code of a module's value with what follows it. The row stays at this part until the
-    /// code is zero.
+    /// Reads one opcode of a module value, with its data. The reader repeats this part until the
+    /// opcode is zero.
     private mutating func readModulePart() throws(RDBDamage) -> Bool {
         let start = offset
         guard let code = try takeLength() else { return false }

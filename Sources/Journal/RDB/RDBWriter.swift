@@ -11,7 +11,7 @@
 /// file.write(writer.drain())
 /// ```
 public struct RDBWriter {
-    /// What was written and not yet drained.
+    /// The output that has not been drained yet.
     private var bytes: [UInt8] = []
     private var checksum = CRC64()
     private let compresses: Bool
@@ -20,7 +20,7 @@ public struct RDBWriter {
     /// The earliest field expiry of the hash being written; 0 if no field expires.
     private var earliestEndMs: Int64 = 0
 
-    /// The list being gathered: its finished nodes, and the elements of the one that is filled.
+    /// The list being built: its finished nodes, and the elements of its current node.
     private var nodes: [UInt8] = []
     private var nodeCount: UInt64 = 0
     private var listpack: [UInt8] = []
@@ -45,10 +45,10 @@ public struct RDBWriter {
         aux("ctime", String(seconds))
     }
 
-    /// How much waits to be drained.
+    /// The number of bytes that wait to be drained.
     public var count: Int { bytes.count }
 
-    /// Hands over what was written since the last time.
+    /// Returns and clears the buffered output.
     public mutating func drain() -> [UInt8] {
         unsafe bytes.withUnsafeBytes { unsafe checksum.update($0) }
         defer { bytes.removeAll(keepingCapacity: true) }

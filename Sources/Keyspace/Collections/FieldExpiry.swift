@@ -90,7 +90,7 @@ extension Keyspace {
 }
 
 extension Record {
-    /// Such a hash changes by each node's own clock, so equal stamps do not mean equal fields.
+    /// Each node expires fields by its own clock, so equal stamps do not imply equal fields.
     public var hasExpiringFields: Bool {
         unsafe !isTombstone && kind == .hash && Members(value).earliestEndMs != 0
     }

@@ -10,7 +10,7 @@ struct FieldSchedule {
 
     /// The bytes that one entry takes in the heap and in a dictionary, including spare capacity.
     static let entryBytes = 64
-    /// One dictionary of a million entries would hold up its shard while it doubles.
+    /// The number of dictionaries. A single large one would stall the shard while it doubles.
     private static let parts = 256
 
     private var heap: [Entry] = []

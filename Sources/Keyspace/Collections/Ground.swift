@@ -1,6 +1,6 @@
 import Glibc
 
-/// The bytes of a collection, read and written by their offsets from its first.
+/// The bytes of a collection, accessed by their offsets from its start.
 ///
 /// Nothing is aligned. A collection names its parts by offsets alone, so it can be moved, logged and
 /// loaded as it is.
@@ -11,7 +11,7 @@ struct Ground {
     @inline(__always)
     init(_ base: UnsafeMutableRawPointer) { unsafe self.base = unsafe base }
 
-    /// Bytes that are only read.
+    /// A read-only view of the bytes.
     @inline(__always)
     init(reading bytes: UnsafeRawBufferPointer) {
         unsafe base = UnsafeMutableRawPointer(mutating: bytes.baseAddress.unsafelyUnwrapped)
@@ -58,13 +58,13 @@ struct Ground {
         unsafe base.storeBytes(of: value, toByteOffset: at, as: UInt64.self)
     }
 
-    /// Copies bytes within; the two places may overlap.
+    /// Moves bytes within the collection. Source and destination may overlap.
     @inline(__always)
     func move(_ from: Int, to: Int, _ count: Int) {
         if count > 0 { unsafe memmove(base + to, base + from, count) }
     }
 
-    /// Copies bytes here from elsewhere.
+    /// Copies external bytes to offset `at`.
     @inline(__always)
     func put(_ at: Int, _ bytes: UnsafeRawBufferPointer) {
         if let start = bytes.baseAddress { unsafe memcpy(base + at, start, bytes.count) }

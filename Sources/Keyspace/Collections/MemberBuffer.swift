@@ -14,7 +14,7 @@ public struct MemberBuffer: ~Copyable {
     /// takes at least `pagedBytesMin`.
     public static let flatBytesMin = 2 * flatCountMax
     public static let pagedBytesMin = MemberPages.valueBytes(8)
-    /// Memory that is kept for the next use.
+    /// The most buffer memory that is kept for reuse.
     private static let keptBytesMax = 256 << 10
 
     private var room: UnsafeMutableRawPointer
@@ -27,7 +27,7 @@ public struct MemberBuffer: ~Copyable {
 
     deinit { unsafe free(room) }
 
-    /// From `malloc`, because `realloc` moves a long piece of memory without copying it.
+    /// Uses `malloc`, because `realloc` can then move a large block without copying it.
     private static func memory(_ bytes: Int) -> UnsafeMutableRawPointer {
         let memory = unsafe malloc(bytes)
         invariant(unsafe memory != nil, "no memory for a collection")
@@ -141,7 +141,7 @@ public struct MemberBuffer: ~Copyable {
         }
     }
 
-    /// True: there was such a member.
+    /// Returns true if the member existed.
     @discardableResult
     public mutating func remove(_ name: UnsafeRawBufferPointer) -> Bool {
         if isPaged { return unsafe paged.remove(name) != .done(0, isChanged: false) }
@@ -166,7 +166,7 @@ public struct MemberBuffer: ~Copyable {
         bytes = need
     }
 
-    /// Gives the collection pages, and puts its members there.
+    /// Converts the flat collection to the paged form.
     private mutating func takePages() {
         let flat = unsafe room
         let flatBytes = bytes

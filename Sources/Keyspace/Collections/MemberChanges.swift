@@ -1,7 +1,7 @@
 import Glibc
 import Invariant
 
-/// Hashes, sets and sorted sets are changed member by member.
+/// Edits of individual members of hashes, sets and sorted sets.
 extension Keyspace {
     /// Applies the edits in `command.splice` to the key's collection. Creates a missing collection
     /// with the kind of `command.value`, and deletes a collection that loses its last member. The
@@ -69,7 +69,7 @@ extension Keyspace {
         head.stamp = incoming.stamp
         head.version = min(incoming.version, Record.versionMax)
         guard edits.count > 0 else {
-            // Only the expiry was changed, and that has been done.
+            // The change affects only the expiry, which is already updated.
             live.renew(head.stamp, head.version, recency)
             note(.updated, live, version: head.version, stamp: head.stamp, logged: isLogged)
             return .taken
@@ -85,12 +85,12 @@ extension Keyspace {
 
     /// The result of editing a collection.
     struct Made {
-        /// 0: there was no memory, or nothing to change.
+        /// The edited record; 0 if memory was short or nothing changed.
         var ref: Ref
         /// The collection has no members left. The record still holds its old contents, or part of
         /// them.
         var isEmpty = false
-        /// How many bytes of the changes were carried out: all, unless memory ran out amid them.
+        /// How many bytes of the edits were applied: all, unless memory ran out midway.
         var edited: Int
         /// The edits changed nothing.
         var isUnchanged = false
@@ -157,13 +157,15 @@ extension Keyspace {
         return unsafe PagedMembers(Ground(reading: record.value), valueBytes: record.valueCount)
     }
 
-    /// Adds `pages` pages or more, up to the size limit. The record may move. 0: it cannot grow.
+    /// Adds `pages` pages or more, up to the size limit. The record may move. Returns 0 if it
+    /// cannot grow.
     private mutating func widen(_ ref: Ref, by pages: Int, _ key: Key) -> Ref {
         let record = records[ref]
         let isLarge = arena.isLarge(ref)
         // A large block usually grows in place, and then only its used part costs memory.
         let share = paged(ref).pages.capacity / (isLarge ? 16 : 4)
-        // Every copy of a collection can grow to the same limit, whatever steps it took before.
+        // Every replica must be able to reach the same size limit, whatever its earlier growth
+        // steps.
         let pagesLeft = (writtenBytesMax - record.valueCount) / MemberPages.pageBytes
         guard pagesLeft > 0 else { return 0 }
         let bytes = record.valueCount + min(max(pages, share), pagesLeft) * MemberPages.pageBytes

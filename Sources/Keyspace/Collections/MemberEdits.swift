@@ -31,13 +31,13 @@ public struct MemberEdits {
         count += 1
     }
 
-    /// Puts a member into a set.
+    /// Adds a member to a set.
     public mutating func put(_ name: UnsafeRawBufferPointer) {
         begin(MemberEdits.put)
         bytesCount = unsafe MemberForm.write(name, room, at: bytesCount)
     }
 
-    /// Gives a field of a hash a value, and the time at which it expires.
+    /// Sets the value and the expiry time of a hash field.
     public mutating func put(
         _ name: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer, endMs: Int64 = 0
     ) {
@@ -46,7 +46,7 @@ public struct MemberEdits {
         bytesCount = unsafe MemberForm.write(value, room, at: bytesCount)
     }
 
-    /// Gives a member of a sorted set a score.
+    /// Sets the score of a sorted set member.
     public mutating func put(_ name: UnsafeRawBufferPointer, _ score: Double) {
         unsafe put(name)
         bytesCount = unsafe MemberForm.write(score, room, at: bytesCount)
@@ -59,7 +59,7 @@ public struct MemberEdits {
 
     // MARK: Reading
 
-    /// One change, and where the next begins.
+    /// One decoded edit.
     @safe
     public struct Edit {
         public let isRemoval: Bool

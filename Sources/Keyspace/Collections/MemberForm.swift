@@ -1,10 +1,11 @@
 import Glibc
 import Invariant
 
-/// One member of a hash, a set or a sorted set. Its bytes are good as long as the collection's.
+/// One member of a hash, a set or a sorted set. Its bytes are valid as long as the collection is
+/// unchanged.
 @safe
 public struct Member {
-    /// The field of a hash, the member of a set.
+    /// The field name in a hash, or the member itself in a set.
     public let name: UnsafeRawBufferPointer
     /// The field's value, in a hash.
     public let value: UnsafeRawBufferPointer
@@ -31,7 +32,7 @@ public struct Member {
 struct MemberForm {
     let ground: Ground
     let kind: ValueKind
-    /// Whether eight bytes can be read behind any member, as in a page.
+    /// Whether it is safe to read eight bytes past any member, as it is in a page.
     var isPadded = false
 
     static let farMark = 255
@@ -44,7 +45,7 @@ struct MemberForm {
         length < 240 ? 1 : length <= 0xFFFF ? 3 : 5
     }
 
-    /// Where a text's bytes begin, and how many they are.
+    /// The offset and length of a length-prefixed string.
     @inline(__always)
     func text(_ at: Int) -> (at: Int, count: Int) {
         let first = ground.u8(at)
@@ -59,7 +60,7 @@ struct MemberForm {
         return text(at + 9)
     }
 
-    /// Where the member that begins at a place ends.
+    /// The end offset of the member that starts at `at`.
     @inline(__always)
     func end(_ at: Int) -> Int {
         if ground.u8(at) == MemberForm.farMark { return at + MemberForm.farBytes }
@@ -79,7 +80,7 @@ struct MemberForm {
         }
     }
 
-    /// Looks for a name among the members between two places.
+    /// Searches the members between two offsets for a name.
     func find(
         _ name: UnsafeRawBufferPointer, from start: Int, to end: Int
     ) -> (at: Int, end: Int)? {
@@ -284,7 +285,7 @@ struct MemberForm {
 
     // MARK: Writing
 
-    /// Writes a text and answers where it ends.
+    /// Writes a length-prefixed string and returns its end offset.
     static func write(
         _ text: UnsafeRawBufferPointer, _ room: UnsafeMutableRawBufferPointer, at start: Int
     ) -> Int {

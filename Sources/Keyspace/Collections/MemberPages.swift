@@ -1,6 +1,7 @@
 import Invariant
 
-/// The pages of a large collection: 2 KiB each, numbered from 1, in one piece of memory behind a head.
+/// The pages of a large collection: 2 KiB each, numbered from 1, in one block of memory after a
+/// header.
 ///
 /// ```
 ///  0  u8   kind, and 128: the collection has pages, and 64: fields have ends
@@ -14,8 +15,8 @@ import Invariant
 /// 48  u32 × 68  the first free run of pages, by length
 /// ```
 ///
-/// A long member has a run of pages. Runs are 1 to 8 pages long or one of four lengths between a power
-/// of two and the next, so that one that was freed soon fits another member.
+/// A long member takes a run of consecutive pages. Run lengths are rounded to size classes, so a
+/// freed run is soon reused: 1 to 8 pages, then four classes per power of two.
 @safe
 struct MemberPages {
     static let pageBytes = 2048
@@ -31,7 +32,7 @@ struct MemberPages {
     private static let listsAt = 48
 
     let ground: Ground
-    /// How many pages there is room for.
+    /// The number of pages that fit into the memory.
     let capacity: Int
 
     init(_ ground: Ground, valueBytes: Int) {
@@ -51,7 +52,8 @@ struct MemberPages {
     /// The number of pages never used so far. They can serve runs of any length.
     var room: Int { capacity - used }
 
-    /// How many pages hold `bytes` bytes, and the list in which free runs of this length are kept.
+    /// The number of pages needed for `bytes`, and the index of the free list for runs of that
+    /// length.
     static func run(_ bytes: Int) -> (pages: Int, list: Int) {
         let pages = (bytes + pageBytes - 1) / pageBytes
         if pages <= 8 { return (pages, pages - 1) }

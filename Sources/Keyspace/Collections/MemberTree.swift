@@ -10,15 +10,14 @@ import Invariant
 ///
 /// A child's key and prefix are no greater than those of any member below it, and no less than
 /// those of any member before it; the first child's are ignored. If both equal those of the search
-/// key, the names decide. As each page says how many members are below it, a member is found by its
-/// rank, and a rank by its member, as fast as by name. Within a leaf by hash the members have no
-/// order.
+/// key, the names decide. Inner pages count the members below each child, so rank lookups are as
+/// fast as lookups by name. Within a leaf by hash the members have no order.
 @safe
 struct MemberTree {
     static let bodyAt = 12
     /// Eight bytes stay free, so that a score can be read whatever its length.
     static let bodyMax = MemberPages.pageBytes - bodyAt - 8
-    /// A longer member lies in pages of its own.
+    /// A longer member is stored in its own pages.
     static let memberBytesMax = 500
     private static let childrenAt = 16
     private static let childBytes = 24
@@ -45,7 +44,7 @@ struct MemberTree {
     struct Way {
         var pages = InlineArray<8, Int>(repeating: 0)
         var places = InlineArray<8, Int>(repeating: 0)
-        /// How many inner pages there are.
+        /// The number of inner pages on the path.
         var depth = 0
         var leaf = 0
     }
@@ -57,7 +56,7 @@ struct MemberTree {
         unsafe Probe(key: hash(name), name: name)
     }
 
-    /// 52 bits, so that a cursor is a whole number in every language.
+    /// Hashes a name to 52 bits, so that a scan cursor is exact even as a double.
     @inline(__always)
     func hash(_ name: UnsafeRawBufferPointer) -> UInt64 { unsafe hashing.hash(0, name) >> 12 }
 
@@ -65,7 +64,7 @@ struct MemberTree {
         unsafe Probe(key: MemberForm.orderKey(score), prefix: prefix(name), name: name)
     }
 
-    /// The first bytes of a name as a number in the order of names.
+    /// The first bytes of a name, as an integer that sorts like the name.
     private static func prefix(_ name: UnsafeRawBufferPointer) -> UInt64 {
         if name.count >= 8 { return unsafe name.loadUnaligned(as: UInt64.self).bigEndian }
         var prefix: UInt64 = 0
@@ -189,12 +188,12 @@ struct MemberTree {
         return unsafe form.find(name, from: start, to: start + bytes(ofLeaf: leaf))?.at ?? -1
     }
 
-    /// Where a member belongs in a leaf by score, and how many are before it there.
+    /// A member's insertion offset in a leaf of the score tree, and its index in that leaf.
     func place(of probe: Probe, in leaf: Int) -> (at: Int, index: Int) {
         form.place(of: probe, from: body(leaf), to: body(leaf) + bytes(ofLeaf: leaf))
     }
 
-    /// How many members come before the first of a leaf.
+    /// The rank of the leaf's first member.
     func rank(_ way: Way) -> Int {
         var rank = 0
         for level in 0..<way.depth {
@@ -203,7 +202,7 @@ struct MemberTree {
         return rank
     }
 
-    /// The leaf with the member of a rank, and how many are before it there.
+    /// The leaf that holds the member with this rank, and the member's index in that leaf.
     func leaf(of rank: Int) -> (leaf: Int, index: Int) {
         var page = root
         var left = rank
@@ -408,7 +407,7 @@ struct MemberTree {
 
     // MARK: Removal
 
-    /// Takes a member out of a leaf, and joins pages that have little left.
+    /// Removes a member from a leaf, and merges pages that become sparse.
     func remove(_ way: Way, at: Int, bytes: Int) {
         resize(way.leaf, at, from: bytes, to: 0)
         count(-1, way)
@@ -504,7 +503,7 @@ struct MemberTree {
 
     // MARK: Moving to other pages
 
-    /// Copies the tree into the pages of another value, without those that are free.
+    /// Copies the tree into another value's pages, skipping free pages.
     func copy(to other: MemberPages) {
         var last = 0
         let new = copy(root, levels, to: other, &last)

@@ -48,7 +48,7 @@ public struct Members {
             ? Int(ground.u64(MemberPages.bytesAt)) : max(0, valueBytes - Members.flatHeadBytes)
     }
 
-    /// How much of the value has been used. The rest is room for more members.
+    /// The used bytes of the value. The rest is spare room for more members.
     public var usedBytes: Int {
         isPaged ? MemberPages.valueBytes(ground.u32(MemberPages.usedAt)) : valueBytes
     }
@@ -165,7 +165,7 @@ public struct Members {
 
     // MARK: In the order of a sorted set
 
-    /// How many members come before a score; with `orAt` those of that score too.
+    /// The number of members with a lower score. `orAt` also counts those with an equal score.
     public func count(before score: Double, orAt: Bool) -> Int {
         let key = MemberForm.orderKey(score) + (orAt ? 1 : 0)
         let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)

@@ -51,7 +51,7 @@ struct PagedMembers {
         return at < 0 ? nil : at
     }
 
-    /// How many members come before a place in the order of scores.
+    /// The number of members that sort before `probe` in score order.
     func rank(before probe: MemberTree.Probe) -> Int {
         var way = MemberTree.Way()
         ordered.find(probe, &way)
@@ -80,7 +80,7 @@ struct PagedMembers {
             if isScored { oldScore = form.score(ofMember: at) }
         }
 
-        // All that may fail comes first.
+        // Make room in the trees first, so that a failure leaves the members unchanged.
         if hashed.bytes(ofLeaf: way.leaf) + bytes - old > MemberTree.bodyMax {
             guard hashed.makeRoom(bytes, for: probe, &way)
             else { return .needs(pages: MemberTree.pagesPerSplit) }
@@ -153,7 +153,7 @@ struct PagedMembers {
         return unsafe ground.isEqual(form.near(at), member)
     }
 
-    /// Gives back the pages that a member has for itself.
+    /// Frees the separate pages of a long member.
     private func free(_ at: Int) {
         guard ground.u8(at) == MemberForm.farMark else { return }
         pages.give(ground.u32(at + 1), bytes: ground.u32(at + 5))
@@ -172,8 +172,7 @@ struct PagedMembers {
 
     // MARK: Moving
 
-    /// Copies all members into the pages of another value, which is as long as this one, and leaves out
-    /// the free ones.
+    /// Copies all members into another value of the same length, skipping free pages.
     func copy(to ground: Ground, valueBytes: Int) {
         unsafe ground.put(0, self.ground.bytes(0, MemberPages.headBytes))
         for at in stride(from: MemberPages.usedAt, to: MemberPages.bytesAt, by: 8) {

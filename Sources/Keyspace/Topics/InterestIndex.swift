@@ -29,7 +29,7 @@ public struct InterestIndex: ~Copyable {
 
     /// Whether a change has subscribers, and on which shards.
     public struct Interest: BitwiseCopyable {
-        /// The shards that have listeners.
+        /// The shards that have subscribers.
         public internal(set) var shards = ShardSet()
         /// The change has subscribers now.
         public internal(set) var hasListeners = false
@@ -61,7 +61,7 @@ public struct InterestIndex: ~Copyable {
     /// No topic has subscribers or is kept for returning ones.
     public var isEmpty: Bool { entries.count == 0 }
 
-    /// A shard has one more subscription of a topic. `seq` is the last change so far.
+    /// Adds a shard's subscription to a topic. `seq` is the number of the latest change.
     public mutating func add(_ topic: Topic, of shard: Int, after seq: UInt64) {
         let mark = topic.mark
         var number = find(topic.hash, topic.table, mark)
@@ -85,7 +85,7 @@ public struct InterestIndex: ~Copyable {
         unsafe entry.pointee.count += 1
     }
 
-    /// A shard has one subscription fewer; `isLast` says that it has none left.
+    /// Removes a shard's subscription. `isLast` means that the shard has no other for this topic.
     public mutating func remove(_ topic: Topic, of shard: Int, isLast: Bool, at nowMs: UInt64) {
         let number = find(topic.hash, topic.table, topic.mark)
         guard number != HashBuckets.none else { return }
@@ -108,7 +108,7 @@ public struct InterestIndex: ~Copyable {
         if leftCount > Self.leftMax { forget(firstLeft) }
     }
 
-    /// Forgets topics whose last listener left before a time, `most` at a call.
+    /// Drops up to `most` topics whose last subscriber left before `timeMs`.
     public mutating func forget(leftBefore timeMs: UInt64, most: Int) {
         var left = most
         while left > 0, firstLeft != HashBuckets.none,

@@ -46,7 +46,7 @@ struct PrefixLengths: ~Copyable {
         var total = 0
     }
 
-    /// For each table number one more than its place in `used`; 0 for those without prefixes.
+    /// For each table number: its index in `used` plus one, or 0 if it has no prefix subscriptions.
     private var places: UnsafeMutablePointer<UInt32>
     private var placesCapacity = 16
     private var used: [Table] = []

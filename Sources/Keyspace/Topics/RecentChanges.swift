@@ -22,7 +22,7 @@ public struct RecentChanges: ~Copyable {
         public var hash: UInt64
         public var table: TableNumber
         public var owner: Principal
-        /// The shards that had listeners when it happened.
+        /// The shards that had subscribers when the change happened.
         public var interest: ShardSet
         /// When the change happened, for measuring delivery latency.
         public var atNs: UInt64
@@ -63,7 +63,7 @@ public struct RecentChanges: ~Copyable {
         public let text: UnsafeRawBufferPointer
     }
 
-    /// A place between two changes.
+    /// A position between two changes.
     public struct Cursor: BitwiseCopyable {
         var segment: Int
         var offset: Int
@@ -82,12 +82,12 @@ public struct RecentChanges: ~Copyable {
 
     private let bytesMax: Int
     private var segments: [Segment] = []
-    /// The number of the first segment there is.
+    /// The number of the oldest segment that is kept.
     private var firstSegment = 0
     private var spare: UnsafeMutableRawPointer? = nil
     private var heldBytes = 0
     public private(set) var lastSeq: UInt64 = 0
-    /// All changes after this one are here.
+    /// All changes after this sequence number are still kept.
     public private(set) var forgottenSeq: UInt64 = 0
 
     public init(bytesMax: Int = bytesDefault) { self.bytesMax = bytesMax }
@@ -170,10 +170,10 @@ public struct RecentChanges: ~Copyable {
 
     // MARK: Reading
 
-    /// Before the first change that is still here.
+    /// The cursor before the oldest change that is kept.
     public var start: Cursor { Cursor(segment: firstSegment, offset: 0) }
 
-    /// After the last change.
+    /// The cursor after the newest change.
     public var end: Cursor {
         guard let last = segments.last else { return Cursor(segment: firstSegment, offset: 0) }
         return Cursor(segment: firstSegment + segments.count - 1, offset: last.used)
@@ -195,8 +195,8 @@ public struct RecentChanges: ~Copyable {
     /// Whether the cursor's segment is still kept.
     public func holds(_ cursor: Cursor) -> Bool { cursor.segment >= firstSegment }
 
-    /// The change at a cursor, or nil behind the last. At the end of a segment the cursor moves to
-    /// the next.
+    /// The change at a cursor, or nil after the last change. At the end of a segment the cursor
+    /// moves to the next.
     public func look(_ cursor: inout Cursor) -> Look? {
         var place = cursor.segment - firstSegment
         invariant(place >= 0, "a change is looked for that is not here any more")

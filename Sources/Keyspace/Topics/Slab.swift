@@ -62,7 +62,7 @@ public struct Slab<Element: BitwiseCopyable>: ~Copyable {
         unsafe base + Int(number)
     }
 
-    /// One more than the highest number that was ever taken: for walks over all slots.
+    /// One more than the highest slot number ever used. It bounds an iteration over all slots.
     @inlinable public var reach: Int { untouched }
 
     /// An upper bound on the memory in use, in bytes.

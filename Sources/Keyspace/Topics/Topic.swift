@@ -54,7 +54,7 @@ public struct Topic {
     }
 }
 
-/// A set of shards, as many as a node has placement groups.
+/// A set of shards. Its capacity is the number of placement groups.
 public struct ShardSet: Equatable, Sendable, BitwiseCopyable {
     public static let shardsMax = 128
 

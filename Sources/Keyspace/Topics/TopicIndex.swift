@@ -94,7 +94,7 @@ public struct TopicIndex: ~Copyable {
         unsafe subscriptions.place(number)
     }
 
-    /// Adds a subscription; nil at the limit. `note` and `state` are the caller's.
+    /// Adds a subscription and returns its number; nil at the limit.
     public mutating func subscribe(_ topic: Topic, _ stream: UInt32) -> UInt32? {
         let mark = topic.mark
         var place = unsafe find(topic.hash, topic.table, mark, topic.bytes)
@@ -132,7 +132,7 @@ public struct TopicIndex: ~Copyable {
         return number
     }
 
-    /// The topic of a subscription; its bytes are good until the next `subscribe`.
+    /// The topic of a subscription; its bytes are valid until the next `subscribe`.
     public func topic(of subscription: UInt32) -> Topic {
         unsafe topic(number: subscriptions.place(subscription).pointee.topic)
     }
@@ -154,7 +154,7 @@ public struct TopicIndex: ~Copyable {
         unsafe entries.place(subscriptions.place(subscription).pointee.topic).pointee.count == 1
     }
 
-    /// Ends a subscription, and its topic with the last of them.
+    /// Removes a subscription, and its topic if no other subscription uses it.
     public mutating func unsubscribe(_ number: UInt32) {
         let subscription = unsafe subscriptions.place(number).pointee
         let place = subscription.topic

@@ -12,7 +12,7 @@ struct AccountSettings: Sendable {
     /// nil: there is no admin over the network.
     var adminPassword: [UInt8]?
     var logins = Logins.Settings()
-    /// Proxies that may name the address of a login's client.
+    /// Proxies that are trusted to report the client's address.
     var trustedProxies = TrustedProxies([])!
     /// The previous signing secret, `JWT_SECRET_OLD`.
     var formerKey: [UInt8]?
@@ -74,7 +74,7 @@ enum LoginAnswer: Equatable {
     /// 507: no room for another account.
     case full
 
-    /// Stands for the asker when no client waits for the answer any more.
+    /// The client number to use when no client waits for the answer any more.
     static let nobody = UInt64.max
 
     /// For `Retry-After` of `busy`: about how long a full queue of hashes takes.
@@ -99,8 +99,8 @@ enum LoginForm: UInt8 {
     case session
 }
 
-/// Handles logins and creates accounts. A node has one desk. It belongs to shard 0, whose loop asks
-/// it for answers after each wake-up.
+/// Handles logins and creates accounts. A node has one such "desk". Shard 0 owns it, and polls it
+/// for answers after each wake-up.
 ///
 /// The desk carries out what `Logins` decides. `nextToStore` returns a new account that must be
 /// written to the store. Its user is logged in once `storeEnded` confirms that the account is
@@ -113,19 +113,19 @@ enum LoginForm: UInt8 {
     private let signer: TokenSigner
     private let inbox: CompletionInbox
     var logins: Logins
-    /// Records to store, the step that follows each, and answers that are ready.
+    /// Records that wait to be stored, the step to run after each is stored, and answers to send.
     var records: [DeskRecord] = []
     var steps: [UInt64: DeskStep] = [:]
     var lastStep: UInt64 = 1 << 62
     var ready: [(asker: UInt64, answer: LoginAnswer)] = []
-    /// The forms of pending logins that did not come through `/auth`.
+    /// The route of each pending login that did not come through `/auth`.
     private var forms: [UInt64: LoginForm] = [:]
     private var failures = FailedLogins()
     private var pool: WorkerPool?
     /// The hash that the worker is making.
     private var job: LoginJob.Place?
 
-    /// `waker` ends the wait of the shard that owns the desk.
+    /// `waker` wakes the owning shard when a password hash is finished.
     init(_ settings: AccountSettings, waker: Waker, log: Log) {
         self.settings = settings
         self.log = log
@@ -160,11 +160,13 @@ enum LoginForm: UInt8 {
     /// Whether the thread that hashes has been started.
     var hasWorker: Bool { pool != nil }
 
-    /// Handles one login. nil: `nextAnswer` returns the answer later, once, unless `forget` is
-    /// called first. `asker` is the caller's number for the client, who has one login at a time.
-    /// With `onlyKnown` an unknown name is refused; otherwise the login creates the account. With
-    /// `isLocal` the client is on this machine and may create any number of accounts. With an empty name the
-    /// e-mail address says whose login it is.
+    /// Handles one login. If the result is nil, `nextAnswer` returns the answer later, unless
+    /// `forget` is called first.
+    ///
+    /// `asker` is the caller's number for the client, who has one login at a time. With `onlyKnown`
+    /// an unknown name is refused; otherwise the login creates the account. With `isLocal` the
+    /// client is on this machine and may create any number of accounts. If the name is empty, the
+    /// e-mail address identifies the account.
     mutating func login(
         name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer, from address: IPAddress,
         asker: UInt64, onlyKnown: Bool = false, isLocal: Bool = false,
@@ -249,7 +251,7 @@ enum LoginForm: UInt8 {
         settings.shared.keys.admit(account.id, account.state == .active)
     }
 
-    /// The asker went away: there will be no answer. The number may be used again at once.
+    /// Cancels the request of a client that has disconnected. Its number may be reused at once.
     mutating func forget(asker: UInt64) {
         logins.forget(asker: asker)
         forms[asker] = nil

@@ -15,12 +15,12 @@ import Identity
     let rates: ServedRates
     /// Handles logins. Only shard 0 has it.
     let desk: UnsafeMutablePointer<AccountDesk>?
-    /// Only with `--token-keys`.
+    /// Checks public-key signatures of tokens. nil without `--token-keys`.
     let signatures: UnsafeMutablePointer<SignatureChecks>?
-    /// In a cluster: the serials of accounts that are being stored. This node stays the cluster's
-    /// home until they are stored.
+    /// In a cluster: the serials of accounts that are being stored. Until they are stored, this
+    /// node stays the home (the one node that runs conditional writes).
     var storedAtHome: Set<UInt64> = []
-    /// Set while the desk's answers are refusals because the cluster has no majority.
+    /// Set while an account change is being refused because the cluster has no majority.
     var lacksMajority = false
 
     init(_ start: ShardStart) {

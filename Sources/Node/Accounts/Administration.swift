@@ -3,7 +3,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// An internal record that the desk needs stored. `storeEnded` reports the result.
+/// An internal record that `AccountDesk` needs to store. `storeEnded` reports the result.
 struct DeskRecord {
     let serial: UInt64
     let table: TableNumber
@@ -14,7 +14,7 @@ struct DeskRecord {
     var ttlMs: Int64 = 0
 }
 
-/// A request to the desk other than a login.
+/// An account operation other than a login, for `AccountDesk`.
 enum AccountOrder: BitwiseCopyable {
     case logOut(LogOut)
     /// A refresh token that verified.
@@ -34,9 +34,9 @@ struct LogOut: BitwiseCopyable {
     let endsSeen: Int
 }
 
-/// The desk's next step after a record is stored.
+/// What `AccountDesk` does after a record is stored.
 enum DeskStep {
-    /// The account takes effect. Its logins end, unless it was made active.
+    /// Applies the changed account. Its logins are revoked, unless it was made active.
     case adopt(Account, asker: UInt64)
     /// Sends the answer that waited for the record.
     case answer(LoginAnswer, asker: UInt64)
@@ -94,8 +94,8 @@ extension AccountDesk {
         append(ReservedTable.accounts, name, account.encoded, then: step)
     }
 
-    /// Ends one login, or all logins of a user. `lifetimeS` is the longest life of their tokens.
-    /// The answer waits until the end is stored.
+    /// Revokes one login, or all logins of a user. `lifetimeS` is the longest lifetime of their
+    /// tokens. The answer waits until the revocation is stored.
     mutating func end(
         _ login: Identifier?, of user: Identifier, nowMs: UInt64,
         lifetimeS: UInt64 = Token.lifetimeMaxS, then answer: LoginAnswer, asker: UInt64
@@ -141,8 +141,8 @@ extension AccountDesk {
                 ttlMs: ttlMs))
     }
 
-    /// Runs the next step after the store has written or refused one of the desk's records. False:
-    /// the serial belongs to an account that `Logins` created.
+    /// Runs the next step after the store has written or refused a `DeskRecord`. False: the serial
+    /// belongs to an account that `Logins` created.
     mutating func stepEnded(_ serial: UInt64, isStored: Bool, nowMs: UInt64) -> Bool {
         guard let step = steps.removeValue(forKey: serial) else { return false }
         switch step {

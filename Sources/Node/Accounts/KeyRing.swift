@@ -10,7 +10,8 @@ import Machine
 /// key is an `EarlyEnd`: every shard drops the key from its cache before it serves the next
 /// request.
 final class KeyRing: Sendable {
-    /// Each takes about 400 bytes; lists of topics are counted by `GrantRegistry`.
+    /// The most keys of a node. Each takes about 400 bytes; `GrantRegistry` counts their topic
+    /// lists.
     static let keysMax = 1_000_000
     static let keysOfUserMax = 100
 
@@ -40,7 +41,7 @@ final class KeyRing: Sendable {
     }
 
     private let state = Guarded(State())
-    /// Whether `takeUnsaved` may find something. A shard asks each second, without the lock.
+    /// Whether `takeUnsaved` may return keys. A shard reads this each second, without the lock.
     let hasUnsaved = Atomic(false)
     private let grants: GrantRegistry
 

@@ -64,8 +64,8 @@ final class LoginEnds: Sendable {
         }
     }
 
-    /// Redeems a refresh token, which works once. Only the desk tracks used tokens, so the shards
-    /// are not notified.
+    /// Redeems a refresh token, which works once. Only `AccountDesk` tracks used tokens, so the
+    /// shards are not notified.
     func renew(_ claims: Claims, nowS: UInt64) -> EndedLogins.Renewal {
         state.withLock { state in
             let renewal = state.ended.renew(claims, nowS: nowS)

@@ -2,8 +2,8 @@ import Glibc
 import Identity
 import Machine
 
-/// One password hash on its way from the desk to the worker and back. The worker pool has a pointer
-/// to it, so it must not move.
+/// A job that computes one password hash on the worker thread. The worker pool has a pointer to the
+/// job, so the job must not move.
 @safe struct LoginJob: WorkerJob, ~Copyable {
     enum Outcome {
         /// There was no memory for the hash, or there is no worker.

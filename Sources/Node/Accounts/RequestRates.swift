@@ -29,16 +29,16 @@ final class RequestRates: Sendable {
         buckets.withLock { $0.take(upTo: count, subject, nowNs: nowNs) }
     }
 
-    /// Takes back requests that were counted and not served.
+    /// Refunds requests that were counted but not served.
     func refund(_ count: Int, _ subject: RateSubject, nowNs: UInt64) {
         buckets.withLock { $0.refund(count, subject, nowNs: nowNs) }
     }
 }
 
-/// Which requests are counted.
+/// The rate limiter, and which requests it counts.
 struct ServedRates: Sendable {
     let buckets: RequestRates
-    /// `--rate` was given and holds for all requests. Without it only those of `/v1` are counted.
+    /// True if `--rate` was given: all requests are counted. Otherwise only `/v1` requests are.
     let countsAll: Bool
 
     init(_ rate: Rate?) {

@@ -4,7 +4,7 @@ import Machine
 import Wire
 
 extension Message {
-    /// A request to the desk other than a login.
+    /// Carries an account operation other than a login to shard 0.
     struct Order {
         var kind = Kind.order
         var ticket: UInt64
@@ -16,8 +16,9 @@ extension Message {
 extension Shard {
     // MARK: One's own
 
-    /// The user who logged in here with their own secret. API keys and the application's tokens may
-    /// neither end logins nor change secrets, so a leaked one cannot take over the account.
+    /// The user who sent the request, if they logged in here with their own secret. API keys and
+    /// the application's tokens may neither end logins nor change secrets, so a leaked one cannot
+    /// take over the account.
     mutating func person(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Identity.Principal? {
@@ -30,7 +31,7 @@ extension Shard {
             replyError(line, shape, .unauthorized, tokenRefusal(request))
             return nil
         }
-        // An API key is its own login.
+        // For an API key, the login's identifier is the key's own identifier.
         let isKey =
             principal.login == principal.credential && principal.login != principal.user
         guard !isKey, !principal.opensTopics, principal.topics == 0 else {

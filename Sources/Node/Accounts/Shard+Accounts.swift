@@ -6,7 +6,7 @@ import Synchronization
 import Wire
 
 extension Message {
-    /// A login for the desk. The name and the secret follow this head.
+    /// Carries a login to `AccountDesk` on shard 0. The name and the secret follow this head.
     struct Login {
         var kind = Kind.login
         var ticket: UInt64
@@ -30,10 +30,10 @@ extension Message {
     }
 }
 
-/// `POST /auth/{user}`: every shard sends its logins to the one desk, on shard 0. The desk's
-/// answer, which may have to wait for a password hash, returns to the slot of the pending reply.
+/// `POST /auth/{user}`: every shard sends its logins to the `AccountDesk` on shard 0. The answer
+/// may have to wait for a password hash. It then returns to the slot of the pending reply.
 extension Shard {
-    /// The number of a client with a login in progress: its shard and the ticket of its pending
+    /// Identifies a client with a login in progress, by its shard and the ticket of its pending
     /// reply.
     struct LoginAsker {
         let shard: Int
@@ -58,7 +58,7 @@ extension Shard {
     /// A secret has at most 1,024 bytes. JSON may write each of them as six characters.
     private static var secretTextBytesMax: Int { AccountBody.secretTextBytesMax }
 
-    /// Answers sent at a time: about a millisecond of work.
+    /// The most login answers sent at a time: about a millisecond of work.
     private static var loginsAnsweredMax: Int { 128 }
 
     mutating func routeLogin(
@@ -168,8 +168,8 @@ extension Shard {
     mutating func client(of request: borrowing Request, from peer: IPAddress) -> IPAddress {
         guard accounts.trustedProxies.contains(peer) else { return peer }
         var walk = ForwardedAddress(peer: peer, trusted: accounts.trustedProxies)
-        // The lines are evaluated from the last to the first, but can only be found from the first
-        // on. A request has at most a hundred.
+        // The header lines are evaluated from last to first, but can only be parsed from first to
+        // last. So they are collected here. A request has at most a hundred.
         var lines: [(isPlain: Bool, value: ByteRange)] = []
         var rest = request.fieldLines
         while let line = unsafe rest.next(in: request.bytes.bytes) {
@@ -188,7 +188,7 @@ extension Shard {
         return walk.client
     }
 
-    /// Sends a login to the desk. False: the mailbox to the desk's shard is full.
+    /// Sends a login to `AccountDesk` on shard 0. False: the mailbox to that shard is full.
     mutating func askDesk(
         _ name: UnsafeRawBufferPointer, _ secret: UnsafeRawBufferPointer, from address: IPAddress,
         ticket: UInt64, onlyKnown: Bool, isLocal: Bool = false,
@@ -210,7 +210,7 @@ extension Shard {
             newSecret: newSecret, email: email, form: form)
     }
 
-    /// A connection with a login in progress is closed, so its password need not be hashed.
+    /// Cancels the login of a closed connection, so that its password need not be hashed.
     mutating func forgetLogin(_ ticket: UInt64) {
         if unsafe accounts.desk != nil {
             return forgetLogin(LoginAsker(shard: number, ticket: ticket))
@@ -257,8 +257,8 @@ extension Shard {
         if left == 0 { unsafe state.pointee.wakers[number].wake() }
     }
 
-    /// Sends new accounts to the shards that store them. The desk gets a reply when an account is
-    /// durable.
+    /// Sends new accounts to the shards that store them. `AccountDesk` gets a reply when an account
+    /// is durable.
     mutating func storeAccounts() {
         guard let desk = unsafe accounts.desk else { return }
         while let record = unsafe desk.pointee.nextToStore() {

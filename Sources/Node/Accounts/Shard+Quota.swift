@@ -3,7 +3,7 @@ import Wire
 
 /// `--quota-keys` and `--quota-bytes` as clients see them. `Keyspace/Quota` counts, and checks each write.
 extension Shard {
-    /// Adds the limits, and what an owner has left of them, to the head of a reply.
+    /// Adds the quota limits and the owner's remaining quota to the head of a reply.
     @inline(never)
     mutating func writeQuota(of owner: UInt32, into writer: inout ByteWriter) {
         guard let quota = settings.quota, let used = quota.used(by: RecordOwner(rawValue: owner))

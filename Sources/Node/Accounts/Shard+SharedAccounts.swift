@@ -2,8 +2,9 @@ import Identity
 import Machine
 import Wire
 
-/// Accounts in a cluster. A name or an e-mail address must never be given twice, so only a home with a
-/// majority writes an account. The client gets its reply when the other nodes have applied the change.
+/// Accounts in a cluster. A name or an e-mail address must be unique. So only the home (the one
+/// node that runs conditional writes) writes an account, and only with a majority. The client gets
+/// its reply when the other nodes have applied the change.
 extension Shard {
     /// Writes an account, unless another node has changed it or has taken its e-mail address meanwhile.
     mutating func storeShared(_ record: DeskRecord) {
@@ -29,7 +30,8 @@ extension Shard {
         }
     }
 
-    /// Sends the desk's reply. A reply that reports a change waits for the other nodes.
+    /// Sends the reply to an account request. A reply that reports a change waits for the other
+    /// nodes.
     mutating func sendShared(_ reply: LoginReply, for answer: LoginAnswer, to asker: LoginAsker) {
         switch answer {
         case .busy where accounts.lacksMajority: refuse(asker, Self.noMajority)

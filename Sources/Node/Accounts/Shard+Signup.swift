@@ -4,8 +4,8 @@ import Keyspace
 import Machine
 import Wire
 
-/// `POST /signup`, `/login` and `/token/refresh`: accounts with an e-mail address, and logins that renew.
-/// They go to the same desk as `POST /auth/{user}`.
+/// `POST /signup`, `/login` and `/token/refresh`: accounts with an e-mail address, and logins that
+/// renew. `AccountDesk` handles them, as it does `POST /auth/{user}`.
 extension Shard {
     /// The longest body that these routes accept.
     private static var bodyBytesMax: Int { 16 * 1024 }

@@ -54,7 +54,7 @@ extension Shard {
         accounts.usageDueMs = isMore ? turn.nowMs + 1 : nil
     }
 
-    /// Returns whether there may be more.
+    /// Saves the counts of at most `most` users. Returns whether more may be left.
     private mutating func saveUsage(most: Int) -> Bool {
         // The database's thread takes the counts by itself.
         guard accounts.database == nil else { return false }

@@ -16,7 +16,7 @@ import Wire
     private let pool: WorkerPool
     private let inbox: CompletionInbox
     private var inFlight = 0
-    /// Connections that wait for room.
+    /// Connections that wait because `inFlightMax` checks are in flight.
     private var waiting: [UInt32] = []
 
     init(pool: WorkerPool, waker: Waker) {
@@ -78,13 +78,13 @@ import Wire
 
 /// The worker's results, kept until the waiting requests are served.
 struct SignatureVerdicts {
-    /// Twice as many as can be in flight.
+    /// The most results kept: twice as many as there can be checks in flight.
     private static let countMax = 2 * SignatureChecks.inFlightMax
 
     private var verdicts: [(token: [UInt8], isSigned: Bool)] = []
     private var next = 0
 
-    /// nil: not checked, or forgotten.
+    /// Whether the token's signature is valid. nil: it was not checked, or the result was dropped.
     func find(_ token: RawSpan) -> Bool? {
         verdicts.first { verdict in
             unsafe verdict.token.count == token.byteCount
@@ -106,7 +106,7 @@ struct SignatureVerdicts {
 }
 
 extension Shard {
-    /// Whether a request has to wait until a worker has looked at its token's signature.
+    /// Whether a request has to wait until a worker has checked its token's signature.
     @inline(__always)
     mutating func awaitsSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
         guard unsafe accounts.signatures != nil else { return false }
@@ -115,7 +115,7 @@ extension Shard {
 
     @inline(never)
     private mutating func mustCheckSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
-        // More of the input has arrived meanwhile.
+        // More input has arrived, but the check is still in flight.
         if line.flags.contains(.awaitsSignature) { return true }
         // The request has already waited for the worker. If the worker's result was lost, the shard
         // checks the signature itself.

@@ -73,7 +73,7 @@ struct TokenAuthenticator: ~Copyable {
     /// The API key whose use was recorded last, and when to record its use again.
     private var usedKey = OwnerNumbers.nobody
     private var usedAgainS: UInt64 = 0
-    /// A user that the node did not know before this token, until `takeNewOwner` is called.
+    /// A user first seen in a token. Kept until `takeNewOwner` is called.
     private var newOwner: (id: Identifier, name: [UInt8])?
 
     /// `key` is from `SigningKey`. `hasAdmin`: there is an `ADMIN_PASSWORD`. A node that was started
@@ -106,8 +106,8 @@ struct TokenAuthenticator: ~Copyable {
             shared: settings.shared)
     }
 
-    /// The user that became known since the last call. They have to be stored, because a record's owner
-    /// is kept by identifier.
+    /// Returns the user who was first seen since the last call. The caller must store the user,
+    /// because stored records name their owner only by identifier.
     mutating func takeNewOwner() -> (id: Identifier, name: [UInt8])? {
         guard newOwner != nil else { return nil }
         defer { newOwner = nil }
@@ -259,7 +259,7 @@ struct TokenAuthenticator: ~Copyable {
     /// Revokes a deleted API key. Every shard refuses it from the next request on.
     func end(key: Identifier) { shared.ends.end(key: key) }
 
-    /// Verifies one of our refresh tokens. The desk checks whether it was used before.
+    /// Verifies one of our refresh tokens. `AccountDesk` checks whether it was used before.
     func refreshClaims(_ token: RawSpan, nowS: Int64) -> TokenVerdict {
         verifier.verify(token, for: .refresh, nowS: UInt64(clamping: nowS))
     }

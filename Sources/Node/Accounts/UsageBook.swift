@@ -19,7 +19,7 @@ final class UsageBook: Sendable {
 
     init(shards: Int) { pages = (0..<shards).map { _ in Guarded([:]) } }
 
-    /// Returns whether it is time to save.
+    /// Adds to a user's counts. Returns whether it is time to save them.
     func count(_ counts: UsageCounts, of owner: UInt32, on shard: Int) -> Bool {
         pages[shard].withLock { page in
             page[owner, default: UsageCounts()] += counts

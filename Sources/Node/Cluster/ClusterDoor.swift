@@ -12,16 +12,17 @@ struct ClusterDoor {
     /// The time limit for sending the last changes and stopping the engine.
     static let stopMs: UInt64 = 7000
 
-    /// After `enter`, it has the cluster's value for each option that cannot change.
+    /// After `enter`, the options that cannot change have the cluster's values.
     private(set) var configuration: Configuration
-    /// The rules in the cluster's file. CONFIG SET may have overridden some, so those are checked after loading.
+    /// The rules in the cluster's file. CONFIG SET may have overridden some, so those are checked
+    /// after loading.
     private(set) var savedRules: [String] = []
     private let nodeID: String
     private let bound: SocketAddress
     private let directory: String
     private let log: Log
     private let engine: EngineSource
-    /// Kept from the join, because deriving them is slow.
+    /// Reused from the join, because deriving the keys is slow.
     private var keys: ClusterKeys?
 
     init(
@@ -146,8 +147,8 @@ struct ClusterDoor {
         }
     }
 
-    /// Why this node could not run with a cluster's rules. It finds that out before it joins, because
-    /// a member that never starts counts against the majority.
+    /// Why this node cannot run with a cluster's rules; nil if it can. Checked before joining,
+    /// because a member that never starts makes a majority harder to reach.
     private func objection(to rules: [String]) -> String? {
         var taken = configuration
         if let conflict = engineConflict(rules) ?? taken.takeOver(rules) { return conflict }

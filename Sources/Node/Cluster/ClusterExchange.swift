@@ -9,19 +9,21 @@ import Synchronization
 /// A standalone node has an empty exchange: each shard checks only one flag per turn.
 @safe final class ClusterExchange: @unchecked Sendable {
     enum ForShard: Sendable {
-        /// Share changes from now on, with stamps of this origin that come after all before. `isNew`: the
-        /// first copy is still to come, so clients have to wait.
+        /// Start to replicate changes, with stamps of this origin that are greater than `after`.
+        /// `isNew`: the first full copy has not arrived yet, so clients must wait.
         case share(origin: Origin, after: Stamp, isNew: Bool)
-        /// The first copy is here. Writes get greater stamps than this one, even if the clock is slow.
+        /// The first full copy has arrived. New writes get greater stamps than this one, even if
+        /// the clock is slow.
         case open(after: Stamp)
-        /// Records of other nodes.
+        /// Records from other nodes, to be merged.
         case merge([Entry])
         /// The shard replies `synced` once all earlier changes are durable.
         case sync(number: UInt64)
-        /// Requests the next slice of a walk. The first request starts the walk.
+        /// Requests the next slice of a scan of the shard's records. The first request starts the
+        /// scan.
         case walk(ClusterWalk)
         case endWalk(number: UInt64)
-        /// Every node has these deletions.
+        /// Every node has the deletions up to this stamp, so their tombstones can be dropped.
         case dropTombstones(upTo: Stamp)
         /// Accounts that another node created or changed, in their stored encoding. Sent to shard
         /// 0.
@@ -38,7 +40,8 @@ import Synchronization
         case countSubscribers(table: [UInt8], key: [UInt8], id: UInt64, asker: Origin)
         /// The shard answers with `drafted`. `replicas`: how many other members make a majority.
         case draft(number: UInt64, after: Stamp, replicas: Int)
-        /// A majority has the shard's last draft, or its fate will never be known.
+        /// The outcome of the shard's last draft: a majority has stored it, or the outcome will
+        /// never be known.
         case verdict(isAgreed: Bool)
         /// The asking shard gets `inquired`, with 0 if the table is empty.
         case findRecords(TableNumber, number: UInt64, asker: Int)
@@ -47,7 +50,7 @@ import Synchronization
     }
 
     enum ForThread: Sendable {
-        /// Changes that are safe here, in their order.
+        /// The shard's committed changes, in order.
         case changed([Entry])
         /// Everything up to this stamp is on the disk, and was sent.
         case synced(number: UInt64, Stamp)
@@ -63,7 +66,7 @@ import Synchronization
         case sendNote(Note, to: Origin)
         /// The member with this origin is gone for good.
         case forget(Origin)
-        /// These members are gone for good, and the others are no majority.
+        /// These members are gone for good, and the remaining ones are not a majority.
         case regroup(without: [Origin])
         case wantRound(shard: Int)
         case drafted(number: UInt64, shard: Int, [Entry])
@@ -75,7 +78,7 @@ import Synchronization
     private let shardWakers: [Waker]
     private let thread = Guarded<[ForThread]>([])
     private let isThreadCalled = Atomic(false)
-    /// Ends the thread's wait.
+    /// Wakes the cluster thread.
     let waker: Waker
     /// Bytes of records and published messages that wait for the shards.
     let mergingBytes = Atomic(0)
@@ -88,7 +91,7 @@ import Synchronization
     /// The cluster state that this node reports; nil if the node is alone.
     let view: Guarded<ClusterView?>
 
-    /// The node has joined a cluster and has nothing yet, so clients wait from the start on.
+    /// The node has joined a cluster and has no data yet, so clients must wait from startup.
     let startsNew: Bool
     /// The node's origin, if it belongs to a cluster from its first request on; otherwise 0.
     let startsAs: Origin
@@ -197,8 +200,9 @@ import Synchronization
 
     func takeForThread() -> [ForThread] {
         if isThreadCalled.load(ordering: .acquiring) {
-            // The shard that has set the flag writes once, so this ends soon. The flag stays set until
-            // then: a read that took two writes would leave the next read waiting for ever.
+            // The shard that set the flag writes to the waker once, so this read returns soon. The
+            // flag is cleared only afterwards. Otherwise one read could consume two writes, and the
+            // next read would block forever.
             var count: UInt64 = 0
             _ = unsafe read(waker.descriptor, &count, 8)
             _ = isThreadCalled.exchange(false, ordering: .acquiringAndReleasing)
@@ -239,12 +243,12 @@ struct ClusterView: Sendable {
     var waitsFor: StaticString = ""
     var hasEngine = false
     var engine = EngineWatch()
-    /// Own changes that the engine has not stored yet.
+    /// How many local changes the engine has not stored yet.
     var unstored = 0
     var appends = AppendFigures()
     var merged: UInt64 = 0
     var sent: UInt64 = 0
     var sentBytes: UInt64 = 0
-    /// How often the home has moved to this node.
+    /// How many times this node has become the home.
     var arrivals: UInt64 = 0
 }

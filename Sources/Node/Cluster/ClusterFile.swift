@@ -3,7 +3,8 @@ import Glibc
 import Keyspace
 import Machine
 
-/// What a node remembers of its cluster between two runs: one small file in `--dir`, replaced as a whole.
+/// What a node remembers of its cluster between two runs: one small file in `--dir`, replaced as a
+/// whole.
 ///
 /// The file describes only durable state. The records are in the shards' journals.
 struct ClusterFile: Equatable {
@@ -20,10 +21,10 @@ struct ClusterFile: Equatable {
 
     /// The number of the last run that took part in the cluster.
     var epoch: UInt32 = 0
-    /// The first copy of all records is not here yet.
+    /// The first full copy of the records has not arrived yet.
     var isNew = false
     var owesRelay = false
-    /// The last own change that is on the disk.
+    /// The last local change that is on the disk.
     var last = Mark(0, 0)
     /// The mark and the stamp up to which the engine has stored all local changes.
     var stored = Mark(0, 0)

@@ -2,51 +2,53 @@ import Cluster
 import Engine
 import Keyspace
 
-/// A walk through the records of all shards, a slice at a time.
+/// A scan of the records of all shards, one slice at a time.
 struct Walking {
     enum Purpose {
         /// Writes all records that other members may lack into this node's chain.
         case relay
         /// Writes local changes from earlier runs into the chain again.
         case repeating
-        /// Sends a copy to a member. The last piece is kept for retransmission.
+        /// Sends a full copy to a member. The last chunk is kept for retransmission.
         case copy(inbox: String, next: UInt32, last: [UInt8])
     }
 
     var purpose: Purpose
     var request: ClusterWalk
     var shard = 0
-    /// A slice is asked for.
+    /// A slice has been requested and has not arrived yet.
     var isAsked = false
     var usedMs: Int64 = 0
 }
 
-/// A copy that this node takes from another.
+/// A full copy that this node is receiving from another member.
 struct Copying {
     var from: Origin
     var number: UInt64
-    /// The next piece to request; nil until the copy starts.
+    /// The next chunk to request; nil until the copy starts.
     var next: UInt32?
     var repeatMs: Int64
     var endMs: Int64
-    /// The next piece is asked for once the shards have room.
+    /// The next chunk is requested only when the shards have room for it.
     var isPaused = false
     /// How far the copy covers the strong log.
     var agreed = GroupCopy(sequence: 0, entries: [])
 }
 
-/// Walks through all records: for members that need a copy, and for this node's own chain.
+/// Scans of all records: for members that need a full copy, and to resend records in this node's
+/// chain of changes.
 ///
-/// A copy travels over the engine, in pieces. Each is asked for when the one before it was taken, so neither
-/// side holds more than one.
+/// A copy is sent through the engine in chunks. The receiver requests a chunk only after it has
+/// accepted the previous one, so neither side holds more than one.
 extension ClusterThread {
-    /// A walk pauses while the outbox exceeds this size.
+    /// A scan pauses while the outbox exceeds this size.
     private static let outboxBytesMax = 8 << 20
     private static let repeatMs: Int64 = 1000
-    /// The first request is lost until the engines have connected to each other.
+    /// The first request is repeated often, because it is lost until the engines are connected to
+    /// each other.
     private static let repeatBeginMs: Int64 = 40
     private static let silenceMs: Int64 = 5000
-    /// How long a copy waits for the member that takes it.
+    /// How long the sender of a copy waits for the receiver's next request.
     private static let abandonedMs: Int64 = 60_000
 
     private enum Kind { static let begin: UInt8 = 1, piece: UInt8 = 2 }
@@ -118,7 +120,7 @@ extension ClusterThread {
         let kind = from.take(UInt8.self)
         let number = from.take(UInt64.self)
         if kind == Kind.begin {
-            // Send the shards all records that the header covers before the walk reads any.
+            // Send the shards all records that the header covers before the scan reads any.
             flush()
             guard from.isWhole, let head = replica!.copyHead() else { return }
             let walk = walk(

@@ -105,8 +105,8 @@ extension ClusterThread {
     /// Longer than an election, during which the engine may answer no reads.
     private static let gapPatienceMs: Int64 = 10_000
 
-    /// Called once a second: asks for changes that this node has missed. Engines without a majority may
-    /// not deliver them, so a gap that stays is closed by a copy.
+    /// Called once a second: requests the changes that this node has missed. Engines without a
+    /// majority may not deliver them, so a lasting gap is closed with a full copy.
     func closeGaps(_ gaps: [Origin: Mark]) {
         oldGaps = oldGaps.filter { gaps[$0.key] == $0.value.mark }
         for (origin, mark) in gaps {

@@ -4,8 +4,8 @@ import Machine
 import Options
 import Synchronization
 
-/// Asks the other members whether their engines are healthy. The question goes to each node's own port,
-/// because it matters only while this node's engine is sick or stopped.
+/// Asks the other members whether their engines are healthy. The question goes to each node's own
+/// port, because it matters only while this node's engine is sick or stopped.
 final class EngineSurvey: Sendable {
     /// Shorter than the pause between stopping an engine and deleting its data. So the answers that
     /// allow the deletion were given after the stop.
@@ -31,7 +31,7 @@ final class EngineSurvey: Sendable {
     }
 }
 
-/// The thread's last look at its engine.
+/// The result of the last health check of this node's engine.
 struct EngineWatch {
     var isHealthy = false
     var memoryBytes = 0
@@ -54,7 +54,7 @@ extension ClusterThread {
         guard let link else { return }
         if let keeper { link.use([keeper.address]) }
         guard nowMs >= watch.dueMs else { return }
-        // An engine that does not listen yet is asked again soon.
+        // If the engine is not connected yet, check it again soon.
         if isConnected { watch.dueMs = nowMs + Self.watchEveryMs }
         if let keeper { watchOwn(keeper) } else { watchShared(link) }
     }
@@ -73,7 +73,8 @@ extension ClusterThread {
     }
 
     private func surveyOthers() {
-        // An engine that runs and misses a member may only be cut off.
+        // If the engine runs but a member is silent, the cause may be a partition, not damaged
+        // data.
         guard others.count >= 2, !isConnected || alive.count == others.count else { return }
         let members = others.map { origin in
             ledger.next.membership[origin].flatMap { Address($0.address) }.map {
@@ -84,7 +85,7 @@ extension ClusterThread {
         survey.ask { members.allSatisfy { $0?.ask("engine health", answeredFor: purpose) == [1] } }
     }
 
-    /// No node is beside the leader of shared engines, so the oldest living member leads.
+    /// Shared engines do not belong to any node, so the oldest live member counts as the leader.
     private func watchShared(_ link: EngineLink) {
         watch.isHealthy = isConnected && providedFor > 0
         if !watch.isHealthy, let trouble = link.trouble, trouble != watch.trouble {

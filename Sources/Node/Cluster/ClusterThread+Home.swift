@@ -12,7 +12,8 @@ struct ReceiptWait: Sendable {
     var timeoutMs: Int64
 }
 
-/// The thread's side of the home and of receipts: notes between members, and barriers for the shards.
+/// The cluster thread's part in moving the home (see `Home`) and in collecting acknowledgements. It
+/// exchanges notes with other members and sets barriers for the shards.
 extension ClusterThread {
     /// How long a node that has received no messages assumes that all members are alive.
     static let doubtMs: Int64 = 10_000
@@ -136,7 +137,7 @@ extension ClusterThread {
     func begin(_ wait: ReceiptWait) {
         let endMs = nowMs + wait.timeoutMs
         setBarrier(.sent) { thread in
-            // Held-back changes are not in the chain yet, so no receipt can cover them.
+            // Held-back changes are not in the chain yet, so no member can acknowledge them.
             let end = thread.isHoldingBack ? nil : thread.replica?.end
             thread.receiptWaits.append((wait, end ?? Mark(.max, .max), endMs))
             thread.checkDueMs = 0

@@ -22,7 +22,7 @@ struct Inquiry: Sendable {
     var beganMs: Int64 = 0
     var repeatMs: Int64 = 0
     var counts: [Origin: Int] = [:]
-    /// The end of the origin's chain, some time after the write.
+    /// The end of the origin's chain of changes, as reported at some time after the write.
     var mark: Mark?
 }
 
@@ -37,7 +37,7 @@ extension ClusterThread {
     func begin(_ inquiry: Inquiry) {
         var inquiry = inquiry
         inquiry.beganMs = nowMs
-        // A late answer to an earlier run must not match.
+        // The id is random, so that a late answer from before a restart cannot match.
         inquiries[UInt64.random(in: 0 ... .max)] = inquiry
     }
 
@@ -83,7 +83,7 @@ extension ClusterThread {
 
     func sendEnd(_ id: UInt64, to asker: Origin) {
         setBarrier(.sent) { thread in
-            // While the replica is repeating, the chain lacks writes from earlier runs.
+            // While the replica resends its writes from earlier runs, its chain is incomplete.
             guard let replica = thread.replica, !replica.isRepeating else { return }
             thread.send(.end(id: id, replica.end), to: asker)
         }

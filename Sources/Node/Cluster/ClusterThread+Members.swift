@@ -6,8 +6,8 @@ import Machine
 
 /// Who belongs to the cluster, and who may join it.
 ///
-/// The members are one document in the engine's log. It is changed only with the sequence of its last state, so two
-/// nodes that join at the same moment never get the same number.
+/// The members are one document in the engine's log. It is changed only with the sequence of its
+/// last state, so two nodes that join at the same moment never get the same number.
 extension ClusterThread {
     private static let hellosMax = 64
     private static let helloMs: Int64 = 30_000
@@ -92,7 +92,7 @@ extension ClusterThread {
         append(membership, for: request)
     }
 
-    /// The first join makes a cluster of two nodes, and nobody has to agree to it.
+    /// Creates a cluster of two nodes for the first join. No other member exists that must agree.
     private func found(with request: JoinRequest) {
         do throws(EngineFailure) {
             try settings.engine.check(directory: settings.directory)
@@ -147,7 +147,8 @@ extension ClusterThread {
         if let last, let membership = Membership(packed: last.payload) {
             return adopt(membership, last.sequence)
         }
-        // The cluster's first document.
+        // If no membership document exists yet, the member with the lowest origin writes the first
+        // one.
         let file = ledger.next
         if isWhole, file.membersSequence == 0, providedFor > 0,
             file.membership.origins.min() == file.origin
@@ -168,7 +169,8 @@ extension ClusterThread {
         }
     }
 
-    /// Removes a member that is gone for good. Repeated, because the engine may have no leader yet.
+    /// Removes a member that is gone for good. Called repeatedly, because the engine may have no
+    /// leader yet.
     func forgetMembers() {
         var membership = ledger.next.membership
         forgotten.removeAll { membership[$0] == nil || members.isAlive($0, at: nowMs) }
@@ -191,7 +193,7 @@ extension ClusterThread {
         }
     }
 
-    /// Takes a later state of the document.
+    /// Applies a newer version of the membership document.
     func adopt(_ membership: Membership, _ sequence: UInt64) {
         guard replica != nil, sequence > ledger.next.membersSequence else { return }
         guard membership[ledger.next.origin] != nil else { return leave() }
@@ -235,7 +237,8 @@ extension ClusterThread {
         keeper = nil
     }
 
-    /// The streams have as many replicas as there are members, up to five. The first member sees to that.
+    /// Gives the streams one replica per member, up to five. Normally the first live member does
+    /// this.
     func provideStreams() {
         let count = ledger.next.membership.members.count
         guard isConnected, providedFor != count, nowMs >= provideDueMs,

@@ -3,19 +3,21 @@ import Engine
 import Keyspace
 import Machine
 
-/// The survivors of a cluster are about to found a new one.
+/// The plan of a cluster's surviving members to form a new cluster.
 struct Regrouping {
     var membership: Membership
-    /// The highest stamp of the strong log that a survivor has named.
+    /// The highest stamp of the strong log that any survivor has reported.
     var stamp: Stamp
     var dueMs: Int64
     var repeatMs: Int64 = 0
 }
 
-/// `CLUSTER FORGET id FORCE`: the majority is gone for good, so the engines can change nothing any more.
+/// `CLUSTER FORGET id FORCE`: the majority is gone for good, so the engines can no longer accept
+/// any change.
 ///
-/// The survivors start empty engines under a new cluster id, which keeps the former members out. Each sends
-/// the others all records that they may lack. Strong writes go on once a node has those of all survivors.
+/// The survivors start empty engines under a new cluster id, which keeps the former members out.
+/// Each survivor sends the others all records that they may lack. Strong writes resume once a node
+/// has the records of all survivors.
 extension ClusterThread {
     /// Time for every survivor to learn of the regrouping, finish reading the old streams and sync.
     private static let regroupMs: Int64 = 4000
@@ -37,7 +39,7 @@ extension ClusterThread {
     }
 
     func tendRegrouping() {
-        // A member follows this epoch only after it has sent all its records.
+        // Once the replica is settled, every survivor has sent all its records.
         if ledger.next.isRegrouping, replica?.isSettled == true {
             ledger.next.isRegrouping = false
             log.info("regrouped", ("members", others.count + 1))

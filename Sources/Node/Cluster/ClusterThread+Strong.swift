@@ -5,11 +5,12 @@ import Synchronization
 
 /// The thread's state of the log in which all members agree on strong writes.
 struct StrongLog {
-    /// The shards keep the requests. The group's only operation is a round, and its answer names the
-    /// shards whose drafts are in the proposal.
+    /// The shards keep the requests. The group's only operation is a round, and its answer names
+    /// the shards whose drafts are in the proposal.
     typealias Group = StrongGroup<Void, [Int]>
 
-    /// The shards draft their requests on the records as of `sequence`.
+    /// One round of strong requests. Each shard runs its requests in a draft, on the records as of
+    /// `sequence`.
     struct Round {
         var number: UInt64
         var sequence: UInt64
@@ -23,23 +24,24 @@ struct StrongLog {
     var group = Group(0, epoch: 0)
     var turns = Turns()
     var round: Round?
-    /// The shards with requests that no draft covers.
+    /// The shards with requests that are not in a draft yet.
     var wanting: Set<Int> = []
-    /// The sequence at which this node began to wait for its append; nil: it does not wait.
+    /// The sequence at which this node began to wait for its turn to append; nil: it is not
+    /// waiting.
     var waitingSince: UInt64?
     var claimedAt: UInt64?
     var lastMessageMs: Int64 = 0
-    /// How far each member has the log on its disk.
+    /// The last sequence of the log that each member has on its disk.
     var synced: [Origin: UInt64] = [:]
 
     static func bytes(of entries: [Entry]) -> Int { entries.reduce(0) { $0 + $1.value.count + 32 } }
 }
 
-/// Strong writes: the shards draft them, the engine's log orders them, and every node merges them from
-/// there. See docs/decisions/0029.
+/// Strong writes: the shards draft them, the engine's log orders them, and every node merges them
+/// from there. See docs/decisions/0029.
 extension ClusterThread {
-    /// An idle log gets an empty proposal this often. It lets tombstones go, and it shows a member that
-    /// it has missed the last message.
+    /// An idle log gets an empty proposal this often. The proposal allows tombstones to be dropped,
+    /// and shows a member whether it has missed the last message.
     private static let idleMs: Int64 = 1000
     fileprivate static let trimEveryBytes = 32 << 20
     /// Above this size, a live but lagging member no longer prevents trimming the log.
@@ -67,7 +69,8 @@ extension ClusterThread {
         carryOut(strong: outputs)
     }
 
-    /// nil: the shards have not drafted on the present records yet.
+    /// Combines the shards' drafts into one proposal. nil: the drafts for the current records are
+    /// not ready yet.
     private func decide() -> StrongLog.Group.Decision? {
         guard let round = strong.round, round.sequence == ledger.sequence else {
             beginRound()
@@ -97,7 +100,8 @@ extension ClusterThread {
     }
 
     private func beginRound() {
-        // A minority drafts nothing, so it can tell its clients that nothing was changed.
+        // Without a majority, start no round. Clients can then get a definite error: nothing was
+        // changed.
         guard let since = strong.waitingSince, 2 * (living.count + 1) > others.count + 1,
             regrouping == nil, !ledger.next.isRegrouping,
             strong.round.map({ $0.drafts.count == exchange.shardCount }) ?? true
@@ -159,7 +163,7 @@ extension ClusterThread {
     }
 
     private func readStrong() {
-        // Under load each live message shows the gap again.
+        // Keep only one read in flight. Under load, every live message would start another.
         guard !asked.values.contains(where: { if case .proposals = $0 { true } else { false } })
         else { return }
         link?.read(StrongLog.subject, after: ledger.sequence, ticket: ticket(for: .proposals))
@@ -177,7 +181,8 @@ extension ClusterThread {
         if !isWhole, ledger.sequence > before { readStrong() }
     }
 
-    /// Once a second: reads a silent log, which works without a majority, and trims a long one.
+    /// Called once a second. Reads the log if no message has arrived lately, which works without a
+    /// majority. Trims the log if it has grown large.
     func maintainStrong() {
         if takesProposals, nowMs - strong.lastMessageMs > 2 * Self.idleMs { readStrong() }
         let own = ledger.written.agreedSequence
@@ -205,7 +210,8 @@ extension Ledger: GroupRecords {
         replace(with: GroupCopy(sequence: sequence, entries: proposal.entries.suffix(1)))
     }
 
-    /// The records came with the copy of all tables, so this copy has only the log's stamp.
+    /// Takes only the log's sequence and stamp from the copy. The records came with the full copy
+    /// of all tables.
     mutating func replace(with copy: GroupCopy) {
         next.agreedSequence = copy.sequence
         for entry in copy.entries { next.agreedStamp = max(next.agreedStamp, entry.stamp) }

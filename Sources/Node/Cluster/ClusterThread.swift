@@ -16,7 +16,7 @@ struct ClusterSettings: Sendable {
     var engineAddress: String
     var engine: EngineSource
     var signingKey: [UInt8]
-    /// The options that a joining node takes over.
+    /// The options that a joining node adopts.
     var rules: @Sendable () -> [String]
     /// A member that is silent for this long is considered dead.
     var silenceMaxMs: Int64 = 1500
@@ -34,7 +34,7 @@ final class ClusterThread {
     let keys: ClusterKeys
 
     var ledger: Ledger
-    /// nil: the node is alone, and somebody asks to join it.
+    /// nil while the node is still alone and another node is asking to join it.
     var replica: Replica?
     var members: Cluster.Members
     var keeper: EngineKeeper?
@@ -57,7 +57,7 @@ final class ClusterThread {
     var lastTicket: UInt64 = 0
     var nowMs: Int64 = 0
 
-    // Syncs.
+    // A sync of all shards that is in progress.
     struct Syncing {
         var number: UInt64
         var point: Replica.SyncPoint
@@ -72,15 +72,15 @@ final class ClusterThread {
     var nextSyncMs: Int64 = 0
     /// All local changes up to `stamp` are in the chain at or before `position`.
     var covered: (position: UInt64, stamp: Stamp)?
-    /// Clients of this node wait for the first copy.
+    /// Clients of this node must wait for the first full copy.
     var isClosed = false
-    /// How far this node is with the changes that the other members had when this run began.
+    /// This node's progress in catching up with the changes that other members had when it started.
     enum CatchUp { case receiving, merging, done }
     var catchUp = CatchUp.receiving
 
-    /// Own changes from before this epoch are to be read from the shards.
+    /// Local changes from before this epoch must be read from the shards and sent again.
     private var isRepeatDue = false
-    /// New changes are also held back, to be read from the shards later.
+    /// New changes do not enter the outbox. They will be read from the shards later.
     private(set) var isHoldingBack = false
     /// The size limit for changes that wait for the engine.
     private static let outboxBytesMax = 64 << 20
@@ -91,12 +91,12 @@ final class ClusterThread {
     var oldGaps: [Origin: (mark: Mark, sinceMs: Int64)] = [:]
     var inbox = ""
 
-    // The home, and receipts.
+    // The state of the home protocol and of acknowledgements.
     var home = Home(0)
     var arrivalCount: UInt64 = 0
     /// When this turn began, by the monotonic clock.
     var turnMs = Clock.monotonicMs()
-    /// Until then silent members count as alive.
+    /// Until this time, silent members count as alive.
     var doubtUntilMs: Int64 = 0
     var barriers: [UInt64: (left: Int, next: (ClusterThread) -> Void)] = [:]
     /// How far each member has applied this node's chain.
@@ -107,7 +107,7 @@ final class ClusterThread {
 
     var strong = StrongLog()
 
-    // Members.
+    // Changes of membership.
     var regrouping: Regrouping?
     /// Members named by `CLUSTER FORGET` that are still in the membership document.
     var forgotten: [Origin] = []
@@ -291,11 +291,12 @@ final class ClusterThread {
             .map(\.engineAddress)
     }
 
-    /// The shards have ended, so everything is on the disk.
+    /// Shuts the thread down. The shards have already stopped, so all their changes are on the
+    /// disk.
     private func end() {
         if replica != nil {
             for origin in others { send(.farewell, to: origin) }
-            // The engine passes the notes on before it is stopped.
+            // Let the engine forward the farewell notes before it is stopped.
             _ = link?.wait(timeoutMs: 0, alsoReadable: -1)
             usleep(50_000)
             // Remote changes since the last sync are no longer merged. The engine still stores
@@ -357,7 +358,7 @@ final class ClusterThread {
         }
     }
 
-    /// Hands the shards what they have to merge.
+    /// Sends the shards the records that they must merge.
     func flush() {
         if ledger.isEpochNew {
             do throws(SystemError) {
@@ -417,14 +418,15 @@ final class ClusterThread {
         }
     }
 
-    /// Writes records that the shards have already into this node's chain.
+    /// Appends records that the shards already have to this node's chain of changes.
     func write(_ entries: [Entry]) {
         ledger.isOwn = true
         for entry in entries where fitsMessage(entry) { replica!.write(entry, &ledger) }
         ledger.isOwn = false
     }
 
-    /// Only a record from before the first join can be too long. It would block all that follow it.
+    /// Whether a record fits in an engine message. One that does not would block all later records.
+    /// Only a record from before the first join can be too long.
     func fitsMessage(_ entry: Entry) -> Bool {
         if entry.value.count <= Keyspace.sharedValueBytesMax + (1 << 20) { return true }
         log.error(

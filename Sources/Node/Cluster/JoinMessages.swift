@@ -1,14 +1,15 @@
 import Cluster
 import Engine
 
-/// The handshake of a join: three requests to a member's own port, with sealed bodies. They are the
-/// hello, the question for the cluster's rules, and the request to join.
+/// The join handshake: three requests with encrypted bodies to a member's own port. They are the
+/// hello, the request for the cluster's rules, and the request to join.
 ///
 /// Each side sends a nonce to which the peer's next message is bound, which prevents replay.
 /// Reading or creating a message requires the same CLUSTER_SECRET.
 enum JoinMessages {
     static let nonceBytes = 16
-    /// Clocks that differ by more would order writes wrongly.
+    /// The most that the clocks of two nodes may differ. A larger difference would order writes
+    /// wrongly.
     static let clockDriftMaxMs: Int64 = 60_000
 
     static func hello(_ nonce: [UInt8], _ keys: ClusterKeys) -> [UInt8] {
@@ -71,7 +72,7 @@ enum JoinMessages {
 
 /// The context of a join request, from the shard that received it.
 struct JoinCall: Equatable, Sendable {
-    /// Where the answer goes.
+    /// The shard and the ticket that get the answer.
     var shard = 0
     var ticket: UInt64 = 0
     /// The address under which the other node has reached this one.
@@ -80,13 +81,13 @@ struct JoinCall: Equatable, Sendable {
 
 /// A joining node's description of itself.
 struct JoinRequest: Equatable {
-    /// The number that the member sent in its answer to the hello.
+    /// The nonce that the member sent in its answer to the hello.
     var nonce: [UInt8] = []
     var member: Membership.Member
     var nowMs: Int64
     /// The options that all members must share, such as `--table-read owner`.
     var rules: [String]
-    /// Not sent.
+    /// Filled in by the receiver. It is not part of the message.
     var call = JoinCall()
 
     var packed: [UInt8] {
@@ -122,11 +123,11 @@ struct JoinRequest: Equatable {
     }
 }
 
-/// What a member answers.
+/// A member's answer to a join request.
 enum JoinAnswer: Equatable {
     /// The file that the new node begins with.
     case joined(ClusterFile)
-    /// Not now: ask again.
+    /// The join is not possible yet, and the node should retry.
     case wait(String)
     case refused(String)
 

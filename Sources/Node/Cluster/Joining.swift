@@ -13,7 +13,7 @@ struct Joining {
     let directory: String
     let log: Log
 
-    /// How long the member may be away, or its cluster without a leader.
+    /// How long to keep trying while the member is unreachable or its cluster has no leader.
     private static let patienceMs: UInt64 = 60_000
     private static let pauseMs: useconds_t = 300_000
 

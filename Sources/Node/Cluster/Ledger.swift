@@ -3,17 +3,18 @@ import Journal
 import Keyspace
 import Machine
 
-/// The journal as `Replica` sees it. Records go to the shards, and everything else into the cluster's file at
-/// the next sync.
+/// The journal as `Replica` sees it. Records go to the shards, and everything else into the
+/// cluster's file at the next sync.
 struct Ledger: Records {
     /// The state that the next sync will save.
     var next: ClusterFile
-    /// What is in the file.
+    /// The state that the file has now.
     private(set) var written: ClusterFile
-    /// Records for each shard.
+    /// The records to merge, for each shard.
     private(set) var merges: [[Entry]]
     private(set) var hasMerges = false
-    /// A member's epoch is followed for the first time: the file has to say so before a record of it is merged.
+    /// This node has begun to follow a new epoch of a member. The file must record that before any
+    /// record of the epoch is merged.
     private(set) var isEpochNew = false
     /// The entries that are written now come from this node's own shards.
     var isOwn = false
@@ -71,7 +72,8 @@ struct Ledger: Records {
     /// Saves the members and their epochs to the file, without other pending changes.
     mutating func writeEpochs(_ directory: String) throws(SystemError) {
         var file = written
-        // The next start would take a cursor without its member for that of a removed member.
+        // Save the members too. At the next start, a cursor without a member would look like a
+        // removed member.
         file.membership = next.membership
         file.membersSequence = next.membersSequence
         for (origin, cursor) in next.cursors {

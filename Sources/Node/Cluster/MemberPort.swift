@@ -11,7 +11,8 @@ struct MemberPort {
 
     private static let answerBytesMax = 1 << 20
 
-    /// The member's answer, which it has sealed for `purpose` and for this call. nil: it gave none.
+    /// Sends a request and returns the member's answer, which is encrypted for `purpose` and for
+    /// this call. nil: no valid answer came.
     func ask(_ question: String, answeredFor purpose: String) -> [UInt8]? {
         let nonce = Randomness.bytes(JoinMessages.nonceBytes)
         guard

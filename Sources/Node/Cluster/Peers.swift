@@ -5,27 +5,29 @@ struct RecordName: Hashable {
     var table: TableNumber
     var key: [UInt8]
 
-    /// An array would hash its bytes one by one.
+    /// Hashes the key in one call. `Array` would hash its bytes one by one.
     func hash(into hasher: inout Hasher) {
         hasher.combine(table)
         unsafe key.withUnsafeBytes { unsafe hasher.combine(bytes: $0) }
     }
 }
 
-/// This shard's side of the cluster: changes on their way to other nodes, and theirs on their way here.
+/// This shard's replication state: its changes to send to other nodes, and their changes to merge.
 @safe struct Peers: ~Copyable {
-    /// Records from this length on travel as splices, or whole at most every `lateMs`.
+    /// A record of this size or more is replicated as splices (partial updates), or whole at most
+    /// once every `lateMs`.
     static let longBytesMin = 4096
     static let lateMs: UInt64 = 100
     /// All spliced records must fit in one `askVersions` message.
     static let splicedMax = 4096
     /// How long a shard may merge in one turn.
     static let mergeNsMax: UInt64 = 500_000
-    /// The size and time limits for one slice of a walk or a delivery.
+    /// The size and time limits for one slice of a scan or a delivery.
     static let sliceBytes = 256 << 10
     static let sliceNsMax: UInt64 = 500_000
 
-    /// A flush is done when this many changes are sent and the deliveries up to this one have ended.
+    /// A flush is done when this many changes are sent and the deliveries up to this one have
+    /// ended.
     struct Flush {
         var changeCount: UInt64 = 0
         var delivery: UInt64 = 0
@@ -42,7 +44,7 @@ struct RecordName: Hashable {
         var request: ClusterWalk
         var cursor: UInt64 = 0
         var isAtEnd = false
-        /// Long records of the last step: one a slice.
+        /// Long records that the last step of the scan found. They are sent in later slices.
         var long: [RecordName] = []
     }
 
@@ -51,14 +53,15 @@ struct RecordName: Hashable {
     var isSharing = false
     /// This node's number in stamps.
     var origin: Origin = 0
-    /// The first copy of all records is still to come.
+    /// The first full copy of the records has not arrived yet.
     var isNew = false
     /// The changes that are being recorded come from another node.
     var isMerging = false
 
     /// This turn's changes.
     var changes: [Entry] = []
-    /// Changes of earlier turns that are not safe yet, each with the position of its last.
+    /// Changes of earlier turns that are not committed yet. Each group has the log position of its
+    /// last change.
     var unsafeChanges: [(position: CommitPosition, entries: [Entry])] = []
     /// This turn has queued changes for the cluster thread and has not woken it yet.
     var hasQueued = false
@@ -67,7 +70,7 @@ struct RecordName: Hashable {
     var lateDueMs: UInt64 = 0
     /// Records that were sent as splices since the last flush.
     var spliced: [UInt64: RecordName] = [:]
-    /// Oldest first.
+    /// Deliveries of long records that are in progress, oldest first.
     var deliveries: [Delivery] = []
     var lastDelivery: UInt64 = 0
     /// The number of changes sent to the cluster thread, and the total including pending changes.
@@ -77,21 +80,21 @@ struct RecordName: Hashable {
     }
     var gate = HomeGate()
 
-    /// Strong requests, oldest first. The last draft covers a beginning of them.
+    /// Strong requests, oldest first. The last draft covers a prefix of this list.
     var requests: [StrongRequest] = []
     var wantsRound = false
-    /// Made for the first strong request.
+    /// Created at the first strong request.
     var draft: Draft?
     var isDrafting = false
-    /// How many other members have a strong write when it is answered, at least.
+    /// The minimum number of other members that have a strong write when it is acknowledged.
     var replicas = 0
 
-    /// Pending parcels from the cluster thread, and the merge progress of the first.
+    /// Pending messages from the cluster thread, and how many records of the first one are merged.
     var parcels: [ClusterExchange.ForShard] = []
     var merged = 0
     /// The lock that the next record to merge waits for, or holds.
     var mergeLock: UInt64?
-    /// The log has no room, or a key is locked: when to try again.
+    /// When to retry a merge that found the log full or a key locked.
     var retryMs: UInt64 = 0
     var syncs: [Sync] = []
     var walks: [UInt64: Walk] = [:]

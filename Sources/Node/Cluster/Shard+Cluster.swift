@@ -7,10 +7,10 @@ import Options
 import Synchronization
 import Wire
 
-/// Carries out the parcels of the cluster's thread. A record of another node is merged by its stamp, then
-/// journaled and published like any other change.
+/// Handles the messages from the cluster thread. A record of another node is merged by its stamp,
+/// then journaled and published like any other change.
 extension Shard {
-    /// Whether the next turn should begin at once, or when.
+    /// When the shard next has cluster work to do; nil: it has none.
     var clusterDueMs: UInt64? {
         mutating get {
             if !store.peers.parcels.isEmpty {
@@ -28,7 +28,7 @@ extension Shard {
         if store.peers.exchange.hasParcels(for: number) {
             store.peers.parcels += store.peers.exchange.take(for: number)
         }
-        // Parcels wait until the shard has loaded its own files.
+        // Messages from the cluster thread wait until the shard has loaded its own files.
         guard !store.peers.parcels.isEmpty, unsafe store.keeper != nil,
             turn.nowMs >= store.peers.retryMs
         else { return }
@@ -46,7 +46,7 @@ extension Shard {
         }
     }
 
-    /// False: there is more to do for this parcel.
+    /// Handles one message from the cluster thread. False: it is not finished yet.
     private mutating func carryOut(
         _ parcel: ClusterExchange.ForShard, until endNs: UInt64
     ) -> Bool {
@@ -114,7 +114,7 @@ extension Shard {
                 return false
             }
             let isDone = unsafe value.withUnsafeBytes { bytes in
-                // A member of a later version may send what this one does not know.
+                // Skip an unknown record. A member with a newer release may send one.
                 guard let record = unsafe LogRecord(travelled: bytes) else { return true }
                 guard !hasLocks || lock(record) else { return false }
                 merge(record)
@@ -134,8 +134,8 @@ extension Shard {
         return true
     }
 
-    /// A transaction or a long command relies on its keys staying as they are, so a record of another
-    /// node waits in line for its key. False: it is not its turn yet.
+    /// Locks the key of another node's record, because transactions and long commands need their
+    /// keys unchanged. False: the record is still waiting for the lock.
     private mutating func lock(_ record: borrowing LogRecord) -> Bool {
         if let lock = store.peers.mergeLock {
             return unsafe resp.pointee.locks.held.contains { $0.transaction == lock }
@@ -190,7 +190,8 @@ extension Shard {
                 incoming, splicing: record.splice, on: record.base, at: turn.wallMs)
             : store.keyspace.merge(incoming, at: turn.wallMs)
         if store.keyspace.changeCount > 0 { recordChanges() }
-        // A half-applied splice must not count as its result. The origin will send the whole record.
+        // A half-applied splice must not count as its result. The origin will send the whole
+        // record.
         if isSplice, applied == .outOfMemory, record.valueKind.hasMembers {
             store.keyspace.forget(key, upTo: record.stamp)
         }
@@ -269,7 +270,7 @@ extension Shard {
 
     // MARK: Walks
 
-    /// Sends the next slice of a walk. True: it is on its way.
+    /// Sends the next slice of a scan. True: the slice has been sent.
     private mutating func continueWalk(_ request: ClusterWalk) -> Bool {
         var walk = store.peers.walks[request.number] ?? Peers.Walk(request: request)
         let startNs = Clock.monotonicNs()

@@ -1,6 +1,7 @@
 /// Sends the messages of Redis channels to the other nodes.
 extension Shard {
-    /// A message on a channel goes to the other nodes, too. Its sender learns of this node's subscribers.
+    /// Forwards a published message to the other nodes. The reply to the publisher counts only this
+    /// node's subscribers.
     mutating func publishToNodes(
         _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer, isSharded: Bool
     ) {

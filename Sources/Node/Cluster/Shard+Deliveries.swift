@@ -2,31 +2,33 @@ import Cluster
 import Journal
 import Keyspace
 
-/// Long records that every member must get.
+/// A set of long records that must reach every member.
 struct Delivery {
     var number: UInt64
     var names: Set<RecordName>
     var step: Step
 
     enum Step: Equatable {
-        /// Asks whether the members have these versions, once this many changes are sent.
+        /// Ask the members whether they have these versions, once `sentCount` changes have been
+        /// sent.
         case ask([Entry], sentCount: UInt64)
         case awaitAnswer
         case sendWhole
-        /// The delivery ends once this many changes are sent.
+        /// The delivery ends once `sentCount` changes have been sent.
         case end(sentCount: UInt64)
     }
 }
 
-/// Sends long records whole, a few in each turn. A member ignores a splice if it lacks the base, so spliced
-/// records are sent whole too, unless all members confirm that they have them. See docs/decisions/0030.
+/// Sends long records whole, a few in each turn. A member ignores a splice (a partial update) if it
+/// lacks the previous version. So spliced records are also sent whole, unless all members confirm
+/// that they have them. See docs/decisions/0030.
 extension Shard {
-    /// The question costs each member a sync. Sending this many bytes is cheaper.
+    /// Up to this size, records are sent without asking first. Asking costs each member a sync.
     private static var unaskedBytesMax: Int { 64 << 10 }
 
     // MARK: Delivering
 
-    /// Starts the deliveries of all late and spliced records.
+    /// Starts to deliver all long records that were delayed or sent as splices.
     mutating func flushChanges() -> Peers.Flush {
         if !store.peers.late.isEmpty { deliverLate() }
         if !store.peers.spliced.isEmpty { deliverSpliced() }
@@ -85,7 +87,7 @@ extension Shard {
     private mutating func sendWhole(at place: Int, room: inout Int) {
         while let name = store.peers.deliveries[place].names.first {
             guard room > 0 else { return }
-            // The record travels in its present state, which serves the later deliveries too.
+            // The record is sent in its current state, so later deliveries need not send it again.
             for other in place..<store.peers.deliveries.count {
                 store.peers.deliveries[other].names.remove(name)
             }

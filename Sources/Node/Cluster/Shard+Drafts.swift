@@ -2,8 +2,9 @@ import Cluster
 import Keyspace
 import Machine
 
-/// A shard's strong requests. They run in a draft, so no reader, subscriber or journal sees a write before
-/// the cluster has agreed on it. The agreed records come back like those of another node.
+/// A shard's strong requests. They run in a draft, a scratch keyspace, so no reader, subscriber or
+/// journal sees a write before the cluster has agreed on it. The agreed records are then merged
+/// like those of another node.
 extension Shard {
     /// The size and time limits after which a draft accepts no more requests.
     private static var draftBytesMax: Int { 768 << 10 }
@@ -13,7 +14,7 @@ extension Shard {
 
     var currentDraft: Draft? { mutating get { store.peers.draft } }
 
-    /// `store.keyspace` is the draft at the moment.
+    /// Whether `store.keyspace` currently points to the draft.
     @inline(__always)
     var isDrafting: Bool { mutating get { store.peers.isDrafting } }
 
@@ -38,8 +39,9 @@ extension Shard {
         enqueue(unsafe message.load(as: Message.Strong.self).request.takeRetainedValue())
     }
 
-    /// Calls `step` once all shards have every strong write that was acknowledged before this call, or with
-    /// false if no majority confirms that. Returns false, and never calls it, if too many requests wait.
+    /// Calls `step` once all shards have every strong write that was acknowledged before this call,
+    /// or with false if no majority confirms that. Returns false, and never calls it, if too many
+    /// requests wait.
     mutating func afterAgreement(_ step: @escaping (inout Shard, Bool) -> Void) -> Bool {
         guard store.peers.requests.count < Self.strongRequestsMax else { return false }
         enqueue(StrongRequest(then: step))
@@ -131,7 +133,8 @@ extension Shard {
     private mutating func run(_ request: StrongRequest, in draft: Draft?) -> StrongRequest.Reply {
         let fail = request.fail
         guard let draft else { return { fail(&$0, .outOfMemory) } }
-        // A read needs no copy, unless a long command relies on the record: a read removes expired fields.
+        // A read can skip the draft, unless keys are locked: a read removes expired fields, and a
+        // long command may rely on the record.
         if !request.writes, !hasLocks, draft.names.isDisjoint(with: request.names) {
             return request.run(&self)
         }

@@ -3,13 +3,14 @@ import Keyspace
 import Machine
 import Synchronization
 
-/// A point that the cluster's thread wants every shard to reach. All parcels before it are done then.
+/// A point that the cluster thread asks every shard to reach. A shard that reaches it has handled
+/// all earlier messages from the thread.
 enum Barrier: Sendable {
     /// The records of other nodes are merged and logged.
     case merged
     /// The thread has all changes that the shard has made so far.
     case sent
-    /// The shard admits no more writes that need the home. Those that it has admitted are done, or have
+    /// The shard admits no more writes that need the home. The admitted writes are done, or have
     /// reached the shard of their key.
     case closed
     /// After all shards are closed: the admitted writes are done, and the thread has their changes.
@@ -26,8 +27,8 @@ struct Receipts: Sendable {
     var isMajority: Bool { 2 * (count + 1) > others + 1 }
 }
 
-/// What waits on one shard for the home, for barriers and for receipts. Each waiting step has a slot
-/// among the pending replies or in the desk, which bounds their number.
+/// One shard's work that waits for the home, for barriers or for acknowledgements. Each waiting
+/// step has a pending-reply slot or a slot in the account service, which bounds their number.
 struct HomeGate {
     enum Condition {
         case closed
@@ -41,7 +42,8 @@ struct HomeGate {
     var isOpen = false
     var hasAsked = false
     var openedTurn: UInt32 = 0
-    /// Admitted work of several steps: transactions, and changes of accounts and rules.
+    /// How many admitted multi-step operations are running: transactions, and changes of accounts
+    /// and rules.
     var users = 0
     var lines: Set<UInt32> = []
     var steps: [(inout Shard, _ hasMajority: Bool) -> Void] = []
@@ -53,11 +55,11 @@ struct HomeGate {
     var lastWait: UInt64 = 0
 }
 
-/// Writes that read first run only while this node is the cluster's home. See `Home`.
+/// A read-modify-write runs only while this node is the cluster's home. See `Home`.
 extension Shard {
     var receiptWaitCount: Int { mutating get { store.peers.gate.receiptSteps.count } }
 
-    /// How long a change of rights waits for a member that is alive and does not confirm it.
+    /// How long a change of access rights waits for a live member to acknowledge it.
     private static var receiptWaitMs: Int64 { 10_000 }
 
     static var noMajority: StaticString {
@@ -72,7 +74,8 @@ extension Shard {
 
     // MARK: Waiting for the home
 
-    /// Whether this node may carry out a write that reads first. If not, it asks for the home.
+    /// Whether this node is the home, and so may run a read-modify-write. If not, it asks to become
+    /// the home.
     @inline(never)
     mutating func claimHome() -> Bool {
         guard isInCluster else { return true }
@@ -85,25 +88,27 @@ extension Shard {
         return false
     }
 
-    /// After `claimHome` has failed: the connection's input waits until the home is here.
+    /// Call after `claimHome` has failed. Pauses the connection's input until this node is the
+    /// home.
     mutating func awaitHome(_ line: Line) {
         line.flags.insert(.awaitsHome)
         store.peers.gate.lines.insert(line.number)
     }
 
-    /// After `claimHome` has failed: calls `step` once the home is here.
+    /// Call after `claimHome` has failed. Calls `step` once this node is the home.
     mutating func atHome(_ step: @escaping (inout Shard) -> Void) {
         store.peers.gate.steps.append { shard, _ in step(&shard) }
     }
 
-    /// Asks all members for the home, and calls `step` with whether most of them have answered.
+    /// Asks all members to make this node the home. Then calls `step` with whether a majority has
+    /// answered.
     mutating func withMajority(_ step: @escaping (inout Shard, _ hasMajority: Bool) -> Void) {
         guard isInCluster else { return step(&self, true) }
         store.peers.gate.steps.append(step)
         store.peers.exchange.send(.wantHome(anew: true))
     }
 
-    /// The home stays on this node from `holdHome` until `releaseHome`.
+    /// This node stays the home from `holdHome` until `releaseHome`.
     mutating func holdHome() { store.peers.gate.users += 1 }
     mutating func releaseHome() { store.peers.gate.users -= 1 }
 
@@ -166,7 +171,7 @@ extension Shard {
             unsafe store.keeper?.pointee.wantSync(upTo: position, from: 0)
             condition = .synced(position, untilMs: turn.nowMs + UInt64(Inquiry.versionsTimeoutMs))
         case .closed:
-            // The connections that have waited get one turn first.
+            // Connections that waited for the home get one turn before it is given up again.
             if store.peers.gate.openedTurn == turn.number { return false }
             store.peers.gate.isOpen = false
             condition = .closed

@@ -21,8 +21,9 @@ extension Shard {
         store.peers.exchange.send(.inquire(inquiry))
     }
 
-    /// The token is the newest stamp that any shard of this node has given, so it covers the write.
-    /// For a strong write it is the stamp of the log, with the origin 0.
+    /// Writes the header `X-Needletail-Token`. The token is the newest stamp of any shard on this
+    /// node, so it covers the write. For a strong write it is the strong log's stamp, with origin
+    /// 0.
     @inline(never)
     mutating func writeToken(_ shape: ReplyShape, into writer: inout ByteWriter) {
         let stamp =
@@ -32,7 +33,8 @@ extension Shard {
         HTTPReplyHead.field("X-Needletail-Token", decimal: stamp, into: &writer)
     }
 
-    /// Whether the request whose head is parsed has to wait for a write of another node, or was refused.
+    /// Whether the request whose head is parsed has to wait for a write of another node, or was
+    /// refused.
     @inline(never)
     mutating func awaitsWrite(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
         let field = unsafe http.head.pointee.range(.xNeedletailToken)
@@ -67,8 +69,8 @@ extension Shard {
         return true
     }
 
-    /// Whether the head begins a strong read of many keys in a table that this node does not know.
-    /// A write on another node may just have made the table.
+    /// Whether the request is a strong read of many keys in a table that this node does not know. A
+    /// write on another node may have just created the table.
     private mutating func listsUnknownTable(_ raw: UnsafeRawBufferPointer) -> Bool {
         let field = unsafe http.head.pointee.range(.xConsistency)
         guard field != nil || settings.isStrongByDefault, !isLoading else { return false }
@@ -85,7 +87,8 @@ extension Shard {
         return unsafe name.withUnsafeBytes { unsafe table($0, adding: false) } == nil
     }
 
-    /// Leaves a request in the input. The returned step takes it again, or refuses it with a reason.
+    /// Suspends a request, which stays in the input. The returned closure resumes it, or refuses it
+    /// with a reason.
     private mutating func suspend(
         _ line: Line, isHead: Bool
     ) -> (inout Shard, StaticString?) -> Void {
@@ -106,8 +109,8 @@ extension Shard {
         }
     }
 
-    /// Tells another member how many subscribers a key has here. Every shard is asked, and the key's
-    /// shard answers.
+    /// Tells another member how many subscribers a key has here. Every shard is asked, and the
+    /// key's shard answers.
     mutating func sendSubscriberCount(_ name: [UInt8], _ key: [UInt8], id: UInt64, to asker: Origin)
     {
         let table = unsafe name.withUnsafeBytes {

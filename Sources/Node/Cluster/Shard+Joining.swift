@@ -3,11 +3,12 @@ import Keyspace
 import Machine
 import Wire
 
-/// What clients and other nodes ask a shard about the cluster.
+/// Requests about the cluster, from clients and from other nodes.
 extension Shard {
     /// `POST /cluster/join`. The cluster's thread answers; a node that was alone starts it now.
     mutating func routeJoin(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
-        // Anybody may send this, and it waits in a queue before its seal is checked.
+        // Limit the size: anybody may send this request, and it is queued before it is
+        // authenticated.
         guard unsafe request.body.count <= 8 * 1024 else {
             return replyError(line, shape, .contentTooLarge, "A request to join has at most 8 KiB")
         }

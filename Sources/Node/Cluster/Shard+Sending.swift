@@ -4,8 +4,8 @@ import Journal
 import Keyspace
 import Synchronization
 
-/// Hands a shard's changes to the cluster's thread, once they are safe here. A short record travels
-/// whole, and a long one as a splice where that is possible.
+/// Passes a shard's committed changes to the cluster thread. A short record is sent whole, and a
+/// long one as a splice (a partial update) where possible.
 extension Shard {
     /// Table clears and users' request counts are local and are not replicated.
     static func isForThisNode(_ table: TableNumber) -> Bool {
@@ -40,7 +40,8 @@ extension Shard {
         let hash = unsafe store.keyspace.hashing.hash(change.table, change.record.key)
         let name = unsafe RecordName(table: change.table, key: Array(change.record.key))
         let isSplice = change.position == store.keyspace.spliced.position
-        // While a record waits among the late ones, the members lack the base of its splices.
+        // A record in `late` cannot be sent as a splice, because the members lack its previous
+        // version.
         guard isSplice, store.peers.late[hash] == nil, !change.record.hasExpiringFields,
             unsafe store.keyspace.spliced.splice.inserted.count < change.record.valueCount,
             store.peers.spliced.count < Peers.splicedMax || store.peers.spliced[hash] != nil
@@ -83,7 +84,8 @@ extension Shard {
         }
     }
 
-    /// An expired record travels too, or its former value would stay on the other nodes.
+    /// Encodes a record for replication, even if it has expired. Otherwise its former value would
+    /// stay on the other nodes.
     mutating func entry(of name: RecordName, withValue: Bool = true) -> Entry? {
         guard let record = lastVersion(of: name) else { return nil }
         if Int(record.table) >= store.tables.count { store.registry.update(&store.tables) }
@@ -91,7 +93,7 @@ extension Shard {
             of: record, store.tables, store.owners, store.contentTypes, withValue: withValue)
     }
 
-    /// Sends the changes that have become safe. Called after the commit point.
+    /// Sends the changes that are now committed. Called after the commit point.
     mutating func sendChanges() {
         if acceptsNoMoreRequests {
             _ = flushChanges()
@@ -120,7 +122,7 @@ extension Shard {
         }
     }
 
-    /// Called after the turn's replies have left, because the thread may take this processor.
+    /// Called after the turn's replies are sent, because the woken thread may preempt this shard.
     @inline(never)
     mutating func wakeClusterThread() {
         store.peers.hasQueued = false

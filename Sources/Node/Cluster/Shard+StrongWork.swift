@@ -20,12 +20,14 @@ extension Shard {
         needsAgreement(work.table, work.consistency, isRead: work.kind == .get)
     }
 
-    /// Requests can wait for other nodes for seconds, so they leave a quarter of the reply slots free.
+    /// Requests can wait for other nodes for seconds, so they leave a quarter of the reply slots
+    /// free.
     var mayWaitForCluster: Bool {
         mutating get { mail.pending.hasFree(PendingReplies.capacity / 4) }
     }
 
-    /// Whether the memory for clients has room for a copy of a request. Slots bound the short ones.
+    /// Whether client memory has room for a copy of a request. Short requests always pass, because
+    /// the reply slots limit their number.
     mutating func mayPropose(bytes: Int) -> Bool {
         if unsafe bytes <= Key.bytesMax || state.pointee.clientMemory.hasRoom(bytes) { return true }
         callForRoom()
@@ -43,7 +45,8 @@ extension Shard {
         propose(work, ticket: ticket)
     }
 
-    /// Work on a table that this node does not know. A strong write on another node may just have made it.
+    /// Proposes work on a table that this node does not know. A strong write on another node may
+    /// have just created the table.
     @inline(never)
     mutating func propose(
         _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ line: Line,
@@ -69,7 +72,8 @@ extension Shard {
         propose(request, bytes: kept.byteCount, on: number)
     }
 
-    /// The connection's next request may be an eventual one, which would overtake this one.
+    /// Pauses the connection until the ticket has its reply. Otherwise a later eventual request
+    /// could overtake this strong one.
     private mutating func hold(_ line: Line, until ticket: UInt64) {
         guard let place = mail.pending.place(of: ticket) else { return }
         unsafe mail.pending.places[Int(place)].recipient = .heldLine
@@ -127,7 +131,8 @@ extension Shard {
 
     // MARK: Changing a table's consistency
 
-    /// Calls `step` at the home, with nil if the table's consistency may change, or with the refusal.
+    /// Calls `step` at the home, with nil if the table's consistency may change, or with the
+    /// refusal.
     mutating func checkConsistencyChange(
         of table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
     ) {
@@ -161,7 +166,8 @@ extension Shard {
         store.peers.exchange.send(.findRecords(table, number: wait, asker: number), to: 0)
     }
 
-    /// The question goes from shard to shard until one has records of the table.
+    /// Checks whether a table has records. The query passes from shard to shard until one finds
+    /// some.
     mutating func findRecords(of table: TableNumber, number wait: UInt64, for asker: Int) {
         let (count, exchange) = (store.keyspace.count(of: table), store.peers.exchange)
         if count > 0 || number + 1 == exchange.shardCount {
@@ -172,7 +178,7 @@ extension Shard {
     }
 }
 
-/// Work with its own copy of the bytes.
+/// A `TableWork` that owns a copy of its bytes.
 @safe private final class KeptWork {
     let work: TableWork
     let byteCount: Int

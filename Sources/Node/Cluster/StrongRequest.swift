@@ -1,38 +1,38 @@
 import Cluster
 import Keyspace
 
-/// A request that is answered once the cluster has agreed on its result. It waits on the shard of its keys,
-/// and runs again whenever another node's proposal came first.
+/// A request that is answered once the cluster has agreed on its result. It waits on the shard of
+/// its keys, and runs again whenever another node's proposal came first.
 final class StrongRequest {
     enum Failure {
         /// The request has no effect.
         case noMajority
-        /// It may still take effect.
+        /// The request may still take effect.
         case unconfirmed
         case outOfMemory
-        /// Its records do not fit one proposal.
+        /// The request's records do not fit in one proposal.
         case tooLarge
-        /// Its scripts would hold up the shard.
+        /// The request's scripts would block the shard for too long.
         case tooSlow
     }
 
     typealias Reply = (inout Shard) -> Void
 
-    /// Longer than an election of the engine.
+    /// How long a request waits for agreement. This is longer than a leader election in the engine.
     static let patienceMs: UInt64 = 10_000
 
-    /// All keys that it reads or writes.
+    /// All keys that the request reads or writes.
     let names: [RecordName]
     let writes: Bool
-    /// About how much memory its records need.
+    /// The approximate memory that the request's records need.
     let growthBytes: Int
     /// Runs the request on `store.keyspace`. Only the returned step may reveal the result.
     let run: (inout Shard) -> Reply
     let fail: (inout Shard, Failure) -> Void
-    /// Counts the request in the memory for clients.
+    /// Counts the request as client memory.
     var held: HeldBytes?
     var endMs: UInt64 = 0
-    /// The result in the shard's last draft; nil: that draft does not cover it.
+    /// The request's result in the shard's last draft; nil: the request was not in that draft.
     var reply: Reply?
 
     init(
@@ -46,7 +46,8 @@ final class StrongRequest {
         self.fail = fail
     }
 
-    /// A request that only waits for a round. `step` learns whether a majority has confirmed it.
+    /// A request that only waits for one round of agreement. `step` gets whether a majority has
+    /// confirmed the round.
     convenience init(then step: @escaping (inout Shard, Bool) -> Void) {
         self.init(run: { _ in { step(&$0, true) } }, fail: { shard, _ in step(&shard, false) })
     }
@@ -63,7 +64,7 @@ extension Message {
 /// The keyspace in which a shard tries out strong writes. It is empty between two rounds.
 final class Draft {
     var keyspace: Keyspace
-    /// The keys that were copied into it.
+    /// The keys that were copied into the draft.
     var names: Set<RecordName> = []
     /// The records that were written, and their size in a proposal.
     var entries: [Entry] = []

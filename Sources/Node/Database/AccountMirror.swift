@@ -34,7 +34,8 @@ struct AccountMirror {
         while true {
             let rows = try postgres.run(Statements.changes, ["\(revision)"])
             guard let last = rows.last else { return }
-            // The list has dropped changes that this node has not seen.
+            // If the revisions have a gap, this node has missed changes. So it reads all rows
+            // again.
             guard Int(last[3]) == revision + rows.count else { return try readAll(adopt: adopt) }
             apply(rows, adopt)
             revision += rows.count

@@ -6,7 +6,7 @@ import Wire
 /// The queues between the shards and the thread that talks to PostgreSQL.
 final class DatabaseExchange: Sendable {
     enum Work {
-        /// An account of the desk; `former` is nil for a new one.
+        /// Stores a new or changed account. `former` is nil for a new one.
         case store(Account, former: Account?)
         /// `KeyRing` has reserved room for the key.
         case addKey(StoredKey, secret: [UInt8])
@@ -18,20 +18,20 @@ final class DatabaseExchange: Sendable {
         let work: Work
         let user: Identifier
         let shard: Int
-        /// The ticket of the pending reply, or the desk's serial of an account.
+        /// The ticket of the pending reply. For an account, its serial in `AccountDesk`.
         let ticket: UInt64
     }
 
     enum Answer {
         case reply(ticket: UInt64, HTTPStatus, AnswerExtras, body: [UInt8])
-        /// These two are for the desk.
+        /// `stored` and `adopt` go to `AccountDesk` on shard 0.
         case stored(serial: UInt64, isStored: Bool)
         case adopt([Account])
     }
 
-    /// Requests that wait. At a few milliseconds a commit, the last one waits for some seconds.
+    /// The most queued requests. At a few milliseconds per commit, the last one waits some seconds.
     private static let requestsMax = 1024
-    /// So that one user can't fill the queue.
+    /// The limit per user, so that one user can't fill the queue.
     private static let requestsOfUserMax = 32
     /// Answers that a shard takes in one turn. One may be a page of accounts.
     private static let answersPerTurn = 8
@@ -48,7 +48,7 @@ final class DatabaseExchange: Sendable {
         var hasStopped = false
     }
 
-    /// Ends the thread's wait.
+    /// Wakes the database thread.
     let waker: Waker
     private let shardWakers: [Waker]
     private let state: Guarded<State>

@@ -56,7 +56,8 @@ final class DatabaseThread: @unchecked Sendable {
         self.usage = usage
     }
 
-    /// Reads all accounts and keys, before the node serves. `accounts` has those that `--dir` held.
+    /// Loads all accounts and keys, before the node serves. On entry `accounts` has the accounts
+    /// from `--dir`; the load fails if there are any.
     func load(into accounts: inout [Account]) throws(LoadFailure) {
         guard accounts.isEmpty, mirror.credentials.keys.count == 0 else {
             throw LoadFailure(
@@ -174,8 +175,8 @@ final class DatabaseThread: @unchecked Sendable {
             let isStored = try write(
                 former == nil ? Statements.addAccount : Statements.changeAccount,
                 [account, former].compactMap { $0.map { Self.text($0.encoded) } })
-            // Another node wrote first. The desk needs that account to report whether the name or
-            // the address is taken.
+            // Another node wrote first. `AccountDesk` needs that account to report whether the name
+            // or the address is taken.
             if !isStored { try follow() }
             exchange.send(.stored(serial: request.ticket, isStored: isStored), to: request.shard)
         case .addKey(let key, let secret):

@@ -4,7 +4,7 @@ import Wire
 
 /// A shard's side of `DATABASE_URL`: it sends requests to the database's thread and takes the answers.
 extension Shard {
-    /// Lets the database's thread answer a request. False: the request was refused here.
+    /// Queues a request for the database thread. False: it was refused, and the client gets a 503.
     @discardableResult
     mutating func ask(
         _ database: DatabaseExchange, _ work: DatabaseExchange.Work, for user: Identifier,
@@ -21,7 +21,7 @@ extension Shard {
         return false
     }
 
-    /// Sends a record of the desk to the database. False: it belongs in the node's own store.
+    /// Sends a record of `AccountDesk` to the database. False: it belongs in the node's own store.
     mutating func storeInDatabase(_ record: DeskRecord) -> Bool {
         guard let database = accounts.database, record.table == ReservedTable.accounts,
             let desk = unsafe accounts.desk
@@ -54,7 +54,7 @@ extension Shard {
 
     private mutating func adoptFromDatabase(_ changed: [Account]) {
         guard let desk = unsafe accounts.desk else { return }
-        // The accounts that were read at the start are older than these.
+        // Apply the accounts that were loaded at start first, because these changes are newer.
         if isLoading { takeLoaded() }
         for account in changed {
             let former = unsafe desk.pointee.logins.account(named: account.name)

@@ -43,7 +43,8 @@ enum Statements {
 
     static let revision = "SELECT latest FROM needletail.revision"
 
-    /// These three return the table, the id and the JSON of each row after `$1`. A deleted row has no JSON.
+    /// `accounts`, `keys` and `changes` return the table, the id and the JSON of each row after
+    /// `$1`. A deleted row has no JSON.
     static let accounts = page(of: "accounts", account)
     static let keys = page(of: "api_keys", key)
     static let changes = """
@@ -65,7 +66,8 @@ enum Statements {
         FROM (SELECT $1::jsonb AS j) given ON CONFLICT DO NOTHING RETURNING id
         """
 
-    /// Only if the row is still `$2`: a new password must not undo what the admin did on another node.
+    /// Updates an account only if its row still equals `$2`. A new password must not undo a change
+    /// that the admin made on another node.
     static let changeAccount = """
         UPDATE needletail.accounts
         SET email = j->>'email', password_hash = j->>'password', state = j->>'state'

@@ -83,7 +83,7 @@ public enum DirectoryCheck {
 
     private enum Lock {
         case free
-        /// Held, so that no node starts while its directory is copied.
+        /// This process holds the lock, so that no node starts while the directory is copied.
         case held(Int32)
         case taken
     }

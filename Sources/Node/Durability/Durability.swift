@@ -139,7 +139,7 @@ import Synchronization
 
     /// How much the log must grow before a snapshot is due. This is the largest of three sizes: the
     /// configured one, twice the size of the last snapshot, and the memory of the records, because
-    /// a snapshot has to walk and pack all of them. So a node with many writes does not spend its
+    /// a snapshot has to read and pack all of them. So a node with many writes does not spend its
     /// time on snapshots.
     func snapshotDueBytes(recordBytes: Int) -> UInt64 {
         unsafe max(

@@ -51,7 +51,7 @@ struct Loading {
     let contentTypes: ContentTypes
     let credentials: SharedCredentials
     let signals: Signals
-    /// Later than all stamps that an earlier run may have given.
+    /// A lower bound for this run's stamps: later than all that an earlier run may have issued.
     var stampMin = Stamp(rawValue: 0)
     let log: Log
 
@@ -133,7 +133,7 @@ struct Loading {
             libraries: libraries, rules: rules)
     }
 
-    /// What the node starts from.
+    /// The loaded state with which the node starts.
     @safe struct Loaded {
         let shards: [LoadedShard.Place]
         let manifest: Manifest
@@ -141,9 +141,9 @@ struct Loading {
         /// Bytes in logs that no snapshot covers.
         let logBytes: UInt64
         let snapshotBytes: UInt64
-        /// What CONFIG SET chose in an earlier run.
+        /// The `notify-keyspace-events` value that CONFIG SET chose in an earlier run.
         let keyEvents: KeyEventClasses?
-        /// The texts of the libraries of functions.
+        /// The source code of the Redis function libraries.
         let libraries: [[UInt8]]
         /// The shared options that CONFIG SET has changed.
         let rules: [String]

@@ -22,7 +22,7 @@ import Options
     private var nextSyncMs: UInt64 = 0
     /// While the disk refuses writes: when to try again.
     private var retryMs: UInt64 = 0
-    /// Whether this turn tries again.
+    /// Whether this turn retries after the disk has refused a write.
     private(set) var isRetrying = false
     /// Syncs that have ended, and the time that they took together.
     private(set) var syncs: UInt64 = 0
@@ -107,7 +107,7 @@ import Options
 
     mutating func append(_ end: TransactionEnd) -> CommitPosition { writer.append(end) }
 
-    /// Why writes are refused, or nil.
+    /// Why writes are refused; nil if they are accepted.
     var trouble: DiskTrouble? {
         mutating get {
             switch writer.state {

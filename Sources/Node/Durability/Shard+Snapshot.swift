@@ -5,7 +5,7 @@ import Machine
 import Synchronization
 import Wire
 
-/// One shard's progress through the running snapshot.
+/// One shard's progress through the running snapshot, which scans ("walks") all its records.
 @safe struct SnapshotWalk {
     enum Stage: UInt8 {
         case none
@@ -14,7 +14,7 @@ import Wire
         /// Waits until all shards have begun a segment and the file exists.
         case waiting
         case walking
-        /// All rows are handed over. Waits until all shards have come this far.
+        /// All rows were handed to the worker. Waits until all shards have come this far.
         case walked
         /// No transaction begins here. Waits for the last one in progress to end.
         case settling
@@ -47,10 +47,10 @@ import Wire
 
     /// Two row buffers keep both the shard and the worker busy.
     static let rowsPerShard = 2
-    /// The time for walking in one turn. That is enough for some hundreds of records; then requests
-    /// are served again.
+    /// The time per turn for scanning records. That is enough for some hundreds of records; then
+    /// requests are served again.
     static let sliceNsMax: UInt64 = 100_000
-    /// If the log is smaller than this, no snapshot is taken by time or at shutdown.
+    /// If the log is smaller than this, no periodic snapshot and no shutdown snapshot is taken.
     static let logBytesMin: UInt64 = 64 << 10
     /// If the records take more memory than this, no snapshot is taken at shutdown. This much takes
     /// about two seconds.
@@ -102,8 +102,8 @@ extension Shard {
         }
     }
 
-    /// The stages after the walk. They find a moment when no transaction is in progress on any
-    /// shard. The part of the log that belongs to the snapshot ends there.
+    /// The stages after the scan of the records. They find a moment when no transaction is in
+    /// progress on any shard. The part of the log that belongs to the snapshot ends there.
     private mutating func continueEnding(_ snapshotter: Snapshotter) {
         let stage = unsafe store.durability.signals.pointee.stage.load(ordering: .acquiring)
         if snapshots.walk.stage == .walked, stage == .settling {
@@ -137,8 +137,8 @@ extension Shard {
     var snapshotContinues: Bool {
         mutating get {
             if snapshots.walk.stage == .settling { return unsafe resp.pointee.activeWriters == 0 }
-            // At the end the walk only waits for rows that are being written. Their return wakes
-            // the shard.
+            // After the last record, the scan only waits for the worker to write its rows. The
+            // worker wakes the shard when it returns them.
             return snapshots.walk.stage == .walking && snapshots.walk.canContinue
         }
     }
@@ -259,7 +259,7 @@ extension Shard {
         }
     }
 
-    /// When the next snapshot by time is due. Only shard 0 watches this time.
+    /// When the next periodic snapshot is due. Only shard 0 checks this time.
     var nextTimedSnapshotMs: UInt64? {
         mutating get { number == 0 && !isLoading && hasSnapshotWork ? snapshots.nextMs : nil }
     }

@@ -110,20 +110,20 @@ import Synchronization
         if isLast { WorkerStep.submit(to: worker) { [self] in makeFile() } }
     }
 
-    /// A shard has walked through all its records.
+    /// Called when a shard has scanned all its records.
     func walked() { count(then: .settling) }
 
-    /// A shard has no transaction in progress and lets none begin.
+    /// Called when a shard has no transaction in progress and blocks new ones.
     func settled() { count(then: .ending) }
 
-    /// Everything that a shard's walk has seen is in its log up to `end`.
+    /// Called with the log position `end` that covers every change that the shard's scan has seen.
     func ended(_ shard: Int, end: CommitPosition) {
         state.withLock { $0.run?.ends[shard] = end }
         count(then: .syncing)
     }
 
-    /// A shard's log is synced up to its `end`. With `logFailure` the disk has failed and the log's
-    /// content is unknown: then the snapshot fails, because it would promise too much.
+    /// Called when a shard's log is synced up to its `end`. With `logFailure` the log's content is
+    /// unknown, so the snapshot fails.
     func synced(logFailure: DiskFailure?) {
         let isLast = state.withLock { state in
             if let logFailure { state.run?.failure = logFailure }
@@ -208,8 +208,8 @@ import Synchronization
         } catch {
             state.withLock { $0.run?.failure = error }
         }
-        // Shards walk even if the file could not be created. So every snapshot, good or failed,
-        // passes through the same stages.
+        // Shards scan their records even if the file could not be created. So every snapshot, good
+        // or failed, passes through the same stages.
         state.withLock { $0.run?.missing = epoch.shards }
         unsafe signals.pointee.stage.store(.walking, ordering: .releasing)
         wakeAll()
@@ -231,7 +231,7 @@ import Synchronization
                 unsafe signals.pointee.logBytes.subtract(
                     run.logBytesAtStart, ordering: .relaxed)
                 unsafe signals.pointee.bytes.store(UInt64(file.bytes), ordering: .relaxed)
-                // What can't be removed now is removed at the next start.
+                // A file that can't be removed now is removed at the next start.
                 for path in (try? manifest.unneeded(disk)) ?? [] { try? disk.remove(path) }
             } catch {
                 failure = error
@@ -269,7 +269,7 @@ import Synchronization
 }
 
 /// Shared values that each shard reads every turn, without a lock, to see whether a snapshot or a
-/// dump needs its part.
+/// dump has work for it.
 @safe struct SnapshotSignals: ~Copyable {
     /// The stage of the running snapshot.
     enum Stage: UInt8, AtomicRepresentable {

@@ -1,7 +1,8 @@
 import Machine
 
-/// One step of a snapshot or a dump, between its rows. Steps run on a pool of one thread, in the
-/// order in which they were submitted. Nobody waits for them.
+/// One step of a snapshot or a dump other than writing rows, such as opening or finishing the file.
+/// Steps run on a pool of one thread, in the order in which they were submitted. Nobody waits for
+/// them.
 @safe struct WorkerStep {
     private var job: Job
     private let body: @Sendable () -> Void

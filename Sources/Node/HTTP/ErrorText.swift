@@ -110,7 +110,7 @@ struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationProtocol 
         unsafe withBytes { unsafe Self.write($0, into: &writer) }
     }
 
-    /// The same for a fixed sentence, without a copy.
+    /// The body's length for a fixed sentence, computed without a copy.
     static func bodyCount(_ sentence: StaticString) -> Int {
         unsafe bodyCount(
             UnsafeRawBufferPointer(start: sentence.utf8Start, count: sentence.utf8CodeUnitCount))

@@ -19,7 +19,7 @@ enum HTTPConversation: Conversation {
         } else if line.flags.contains(.awaitsLoading) {
             shard.setDeadline(line, .idle, after: ShardSettings.loadingWaitMs)
         } else if line.phase == .streaming {
-            // The node is the one that is late, so requests behind this one have no deadline.
+            // The client waits for the node here, so pipelined requests get no header deadline.
             let waitMs =
                 shard.owesListHead(line)
                 ? 2 * ShardSettings.roomWaitMs : shard.settings.idleTimeoutMs

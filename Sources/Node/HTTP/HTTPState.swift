@@ -1,10 +1,10 @@
 import Wire
 
-/// What a shard needs to serve HTTP, allocated once and reused for every request.
+/// One shard's HTTP buffers and caches, allocated once and reused for every request.
 @safe struct HTTPState: ~Copyable {
     /// The head of the request that is being served.
     let head: UnsafeMutablePointer<HTTPRequestHead>
-    /// Heads that were parsed before, and the table and owner of the last plain read.
+    /// Caches for the fast path of GET: parsed heads, their senders, and the last table and owner.
     var heads = HTTPHeadMemo()
     var callers = SectionCallers()
     var plainTable = PlainTable()
@@ -18,8 +18,8 @@ import Wire
     /// The head of the most common reply, up to its length. It is written again when the date
     /// changes, so that each reply needs one copy instead of ten.
     var okHead: ReplyTemplate
-    /// Serial numbers. They distinguish listings that used the same connection slot, and WebSocket
-    /// sessions that did.
+    /// Serial numbers that distinguish successive listings, or WebSocket sessions, in one
+    /// connection slot.
     var listingSerial: UInt32 = 0
     var socketSerial: UInt32 = 0
 

@@ -1,7 +1,7 @@
 internal import Compression
 
-/// What a reply needs to know about its request. It is small, so it can be kept until the reply is
-/// written.
+/// The properties of a request that affect its reply. This is small, so it can be kept until the
+/// reply is written.
 struct ReplyShape: OptionSet {
     let rawValue: UInt8
     /// The reply to HEAD: the same head without a body.

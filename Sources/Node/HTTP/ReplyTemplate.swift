@@ -5,7 +5,7 @@ import Wire
 struct ReplyTemplate {
     private var text: InlineArray<128, UInt8>
     private var count: Int
-    /// The text also contains this length, which the previous reply had.
+    /// The Content-Length of the previous reply, which `text` still contains.
     private var length = -1
     private var countWithLength = 0
 

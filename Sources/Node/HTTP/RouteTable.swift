@@ -1,9 +1,9 @@
 import Wire
 
-/// The paths of the HTTP API and what each of them takes.
+/// The paths of the HTTP API, with the methods and parameters that each accepts.
 ///
-/// Routing, `Allow`, the refusal of unknown parameters, the tests of access and the API reference read
-/// this one table. A new path is a case, a row, and a line in `Shard.serve`.
+/// Routing, `Allow`, the refusal of unknown parameters, the tests of access and the API reference
+/// read this one table. A new path is a case, a row, and a line in `Shard.serve`.
 enum Route: UInt8, CaseIterable, Sendable {
     case record, keys, records, table, subscribeKey, subscribeTable, subscribers
     case subscribe, socket
@@ -253,7 +253,7 @@ enum Route: UInt8, CaseIterable, Sendable {
                 path: "/client",
                 get: Operation(summary: "The pages in the binary", takes: .any))
         case .health:
-            // A probe that is refused would take a healthy node out of service.
+            // Probes accept any query: a refused probe would take a healthy node out of service.
             Row(
                 path: "/health",
                 get: Operation(summary: "Whether the node is alive", takes: .any))
@@ -287,7 +287,7 @@ enum Route: UInt8, CaseIterable, Sendable {
         }
     }
 
-    /// Fixed paths that are asked for so often that they are compared first.
+    /// Matches the most frequently requested fixed paths, which are compared first.
     @inline(__always)
     static func frequent(_ path: RawSpan) -> Route? {
         if path.equals("/health") { return .health }

@@ -8,7 +8,7 @@ import Wire
         var section = HTTPHeadMemo.Section.none
         var asker = Asker.nobody
         var endsAtMs: Int64 = 0
-        /// How many logins had ended when the token was checked.
+        /// The number of revocations at the time when the token was checked.
         var ends = 0
     }
 

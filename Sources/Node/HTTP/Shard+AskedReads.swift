@@ -21,11 +21,11 @@ import Wire
     }
 }
 
-/// Plain reads of keys that another shard owns. The key's shard sends back the complete reply, so
-/// the connection's shard only copies it when its turn comes.
+/// The fast path for GETs of keys that another shard owns. The key's shard sends back the complete
+/// reply, so the connection's shard only copies it to the output.
 ///
-/// All other cases (no such key, a value that is not JSON, a record that is not on disk yet) take
-/// the general path there and get the same reply.
+/// In all other cases (no such key, a value that is not JSON, a record that is not on disk yet) the
+/// key's shard takes the general path, which gives the same reply.
 extension Shard {
     /// Forwards a read to the key's shard. False: the request has to wait.
     mutating func askRead(

@@ -147,8 +147,7 @@ extension Shard {
 
     // MARK: Replies
 
-    /// Sends a complete JSON reply with status 200. The body must fit the room that every reply
-    /// has.
+    /// Sends a complete JSON reply with status 200. Head and body must fit `replyRoomBytes`.
     mutating func replyJSON(
         _ line: Line, _ shape: ReplyShape, _ body: UnsafeRawBufferPointer
     ) {
@@ -163,7 +162,7 @@ extension Shard {
         commit(line, writer)
     }
 
-    /// Sends a complete reply. The body must fit the room that every reply has.
+    /// Sends a complete reply. Head and body must fit `replyRoomBytes`.
     mutating func reply(
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus,
         contentType: StaticString, _ body: UnsafeRawBufferPointer

@@ -3,9 +3,9 @@ import Keyspace
 import Machine
 import Wire
 
-/// Plain reads of `/v1/kv`: GETs of short values on this shard, with header fields whose sender is
-/// already known. A pipeline of them is counted against the rate and in the usage at once, because
-/// both counts are behind locks.
+/// The fast path of `/v1/kv`: GETs of short values on this shard, by a sender whose identity is
+/// cached. A whole pipeline is counted at once for the rate limit and for usage, because both
+/// counts are behind locks.
 ///
 /// Every other request takes the general path (`Shard+OwnRecords`), which gives the same reply.
 extension Shard {
@@ -20,7 +20,7 @@ extension Shard {
             && bytes.loadUnaligned(fromByteOffset: 7, as: UInt32.self) == 0x2F76_6B2F
     }
 
-    /// Answers the plain reads at the start of the bytes. Returns how many bytes they had.
+    /// Answers the fast-path GETs at the start of the input. Returns how many bytes they consumed.
     @inline(never)
     mutating func answerPlainOwnReads(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
@@ -46,7 +46,7 @@ extension Shard {
             let name = unsafe UnsafeRawBufferPointer(
                 start: bytes + reads[served].key, count: reads[served].keyCount)
             let key = unsafe Key(table, name, hash: store.keyspace.hashing.hash(table, name))
-            // The key of another shard is not found here.
+            // A key of another shard is not found here, so it takes the general path.
             guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind == .bytes,
                 record.valueCount <= Self.plainValueBytesMax,
                 unsafe access.covers(name, of: record.owner), !store.commitPoint.mustDelay(record)
@@ -101,7 +101,7 @@ extension Shard {
 
     /// The head of a reply with the longest content type and ETag.
     private static var valueHeadBytesMax: Int { ContentTypes.bytesMax + 384 }
-    /// A value of this size fits behind its head in the room that every reply has.
+    /// The longest value that fits `replyRoomBytes` together with its reply's head.
     private static var plainValueBytesMax: Int { ShardSettings.replyRoomBytes - valueHeadBytesMax }
 
     @inline(__always)

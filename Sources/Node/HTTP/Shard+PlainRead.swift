@@ -16,8 +16,8 @@ import Wire
 
     deinit { unsafe prefix.deallocate() }
 
-    /// `path` leads to a key of the table. The part before the key is remembered, but only if the
-    /// key is the undecoded end of the path.
+    /// Caches the part of `path` before the key, as the prefix of this table. Does nothing unless
+    /// the key is the undecoded end of the path.
     mutating func remember(
         _ path: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer, _ table: TableNumber
     ) {
@@ -40,7 +40,7 @@ import Wire
         return unsafe keyPlace(behindMethodOf: bytes)
     }
 
-    /// The same for a request that reads or writes a key: both need the record.
+    /// Like `keyPlace`, but also for a request that writes the key: it needs the record, too.
     @inline(__always)
     func anyKeyPlace(in bytes: UnsafePointer<UInt8>, count available: Int) -> Int {
         guard count > 0, available > count &+ 4 else { return 0 }
@@ -91,9 +91,10 @@ import Wire
     }
 }
 
-/// Plain reads: a GET of an existing key in the last used table, by somebody who may read it. Nearly
-/// all reads are like this. Consecutive ones are answered together, directly from the bytes of the
-/// requests. Reads of another shard's keys are forwarded (`Shard+AskedReads`).
+/// Plain reads, the fast path: a GET of an existing key in the last used table, by a client that
+/// may read it. Nearly all reads are like this. Consecutive ones are answered together, directly
+/// from the bytes of the requests. Reads of another shard's keys are forwarded
+/// (`Shard+AskedReads`).
 ///
 /// Every other request takes the general path, which gives the same reply (`Tests/ServerTests`
 /// compares the two) at three times the cost.
@@ -102,7 +103,7 @@ extension Shard {
     /// past the end that writing touches.
     private static var headBytesMax: Int { 256 }
 
-    /// Answers the plain reads at the start of the bytes. Returns how many bytes they had.
+    /// Answers the fast-path GETs at the start of the input. Returns how many bytes they consumed.
     mutating func answerPlainReads(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
@@ -226,7 +227,8 @@ extension Shard {
         return used
     }
 
-    /// Whether the sender of a section may read a record. False also if that is not known.
+    /// Whether the client that sent this header section may read a record. Also false if its
+    /// identity is not cached.
     ///
     /// Not inlined: most tables are open, and the loop over their reads is faster without it.
     @inline(never)
@@ -297,7 +299,8 @@ extension Shard {
     }
 }
 
-/// Within one pipeline: the sender of this section may see all records of this owner.
+/// Caches an access check within one pipeline: the sender of this header section may read all
+/// records of this owner.
 private struct ShownOwner {
     var section = HTTPHeadMemo.Section.none
     var owner: UInt32?

@@ -3,7 +3,7 @@ import Machine
 import Synchronization
 import Wire
 
-/// Sends each request to its handler, once `Route` says that the path takes it.
+/// Sends each request to its handler, after checking it against the `Route` table.
 extension Shard {
     mutating func route(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape

@@ -37,7 +37,7 @@ extension Shard {
         if let number = stream.line { return transport.line(number) }
         guard carrier.state == .open else { return nil }
         carrier.turnRequests &-= 1
-        // A stream counts as a connection: it can cost as much.
+        // A stream counts as a connection, because it can cost as many resources.
         unsafe state.pointee.shardConnections[number].add(1, ordering: .relaxed)
         guard let line = admit() else { return nil }
         let layer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)

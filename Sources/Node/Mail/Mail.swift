@@ -7,7 +7,8 @@ import Machine
     var pending: PendingReplies
     /// The buffer for a reply that must wait for earlier ones.
     let deferBuffer: UnsafeMutablePointer<UInt8>
-    /// The slot of such a reply while it is written; `none` means the connection's last slot.
+    /// The slot of the deferred reply that is being written; `none` means the connection's last
+    /// slot.
     var deferringPlace = PendingReplies.none
     let askedReads: UnsafeMutablePointer<AskedRead>
     /// This turn's answers to other shards that reveal a write: they leave after the commit point.

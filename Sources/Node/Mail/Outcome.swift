@@ -34,7 +34,8 @@ import Wire
     var table: TableNumber = 0
     /// Additional fields for the head of the reply.
     var extras = AnswerExtras.none
-    /// The write that this outcome reveals. The outcome is sent when this position is safe.
+    /// The log position of the write that this outcome reveals. The outcome is sent once that
+    /// position is committed.
     var position: CommitPosition = 0
     /// The outcome is sent only when the write is on disk, whatever `--fsync` says: for the node's
     /// own records.

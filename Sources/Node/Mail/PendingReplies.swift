@@ -14,12 +14,13 @@ import Machine
     var serial: UInt32
     var shape: ReplyShape
     var isReady: Bool
-    /// Reserved for an answer from elsewhere, not for replies made on this shard.
+    /// The slot is reserved for an answer that arrives later, not for replies made directly on this
+    /// shard.
     var isRemote: Bool
     var recipient = Recipient.line
     /// CLIENT REPLY: the reply is dropped.
     var isMuted = false
-    /// One plus the number of the shard where the client blocks for an element; 0: none.
+    /// The shard on which the client is blocked (as in BLPOP), plus one; 0: it is not blocked.
     var waitsOn: UInt8 = 0
     /// The complete reply, while it waits for its turn.
     var bytes: UnsafeMutablePointer<UInt8>?
@@ -27,20 +28,20 @@ import Machine
     var capacity: Int
     /// Parts that follow those bytes and are sent from shared memory.
     var parts: UnsafeMutablePointer<[LongPart]>? = nil
-    /// How much it adds to `deferredBytes` of its connection.
+    /// How much this reply adds to `deferredBytes` of its connection.
     var weight: UInt32 = 0
     /// The reply was charged to `ClientMemory` when the request was sent, with the size of the
     /// longest answer that fits a message.
     var isCounted = false
 }
 
-/// Whom an answer is for.
+/// The receiver of an answer.
 @safe enum Recipient {
     /// The connection that asked, in the order of its requests.
     case line
-    /// The same, and the connection's later requests wait for this answer.
+    /// Like `line`, but the connection's later requests wait for this answer.
     case heldLine
-    /// The same for a login, which is cancelled when its client goes away.
+    /// Like `line`, but for a login, which is cancelled if its client disconnects.
     case login
     /// An operation on `/ws`, whose answers come in any order.
     case question(UnsafeMutablePointer<SocketQuestion>)
@@ -56,12 +57,12 @@ import Machine
     case usage
     /// A table's settings, which take effect once they are stored.
     case settings(TableNumber, TableSettingsBody.Settings)
-    /// The same for an option that CONFIG SET changes.
+    /// An option that CONFIG SET changes, which takes effect once it is stored.
     case option(OptionChange)
 }
 
-/// The slots of one shard, in a slab with a bound. When none is free, a connection's next request
-/// waits.
+/// One shard's slots for pending replies, in a slab of fixed size. When no slot is free, a
+/// connection's next request waits.
 @safe struct PendingReplies: ~Copyable {
     /// The most requests of one shard that can be in flight on others.
     static let capacity = 16 * 1024
@@ -162,7 +163,7 @@ import Machine
 
     func recipient(_ place: UInt32) -> Recipient { unsafe places[Int(place)].recipient }
 
-    /// A ticket for an answer that belongs to no connection's order of replies.
+    /// Takes a slot that is in no connection's reply order, and returns its ticket.
     mutating func ticket(for recipient: Recipient) -> UInt64 {
         let place = take(for: Connection.noBlock, [])
         unsafe places[Int(place)].recipient = recipient

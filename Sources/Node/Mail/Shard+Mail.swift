@@ -18,7 +18,7 @@ extension Shard {
 
     // MARK: Sending
 
-    /// Whether any request can be forwarded, whichever shard it is for.
+    /// Whether the mailboxes to all other shards have room for one more request.
     @inline(__always)
     mutating func hasMailRoom() -> Bool {
         unsafe state.pointee.shardCount == 1 || hasRoomInMailboxes()
@@ -54,8 +54,8 @@ extension Shard {
         unsafe message.deallocate()
     }
 
-    /// Queues a read-modify-write until this node is the home of its cluster. The connection's
-    /// later requests wait behind it.
+    /// Queues a read-modify-write until this node is the home (the one node of the cluster that
+    /// runs such writes). The connection's later requests wait behind it.
     @inline(never)
     mutating func waitForHome(_ work: TableWork, _ line: Line, ticket: UInt64) {
         let target = unsafe shard(of: work.key, in: work.table)
@@ -152,7 +152,8 @@ extension Shard {
     ) {
         let owners = store.owners
         let count = outcome.bodyCount(owners)
-        // A read has already asked for memory, and a write that has happened must be reported.
+        // The memory must not be refused here: a read has already checked for it, and a completed
+        // write must be reported.
         let long = sharedText(outcome, count: count, isNeeded: true)
         if target == number || store.commitPoint.mustDelay(outcome) {
             return delayAnswer(
@@ -193,7 +194,7 @@ extension Shard {
         }
     }
 
-    /// The same for an outcome that does not wait for this shard's log.
+    /// Sends an outcome that need not wait for this shard's log to the shard of its client.
     mutating func sendAnswer(_ outcome: Outcome, to target: Int, ticket: UInt64) {
         let owners = store.owners
         let count = outcome.bodyCount(owners)
@@ -249,7 +250,7 @@ extension Shard {
         unsafe place.storeBytes(of: head, as: Message.Answer.self)
     }
 
-    /// Holds back a reply that this shard has put together. It leaves when the write it reveals is safe.
+    /// Holds back a reply that this shard has assembled, until the write it reveals is committed.
     mutating func delayAnswer(
         _ status: HTTPStatus, _ body: LongText, revealing position: CommitPosition, ticket: UInt64
     ) {
@@ -311,8 +312,8 @@ extension Shard {
         }
     }
 
-    /// Whether something was written after this turn's messages were published: flushing can
-    /// request the next pages of a list, or serve a request that had waited for room.
+    /// Whether a message was written after this turn's messages were published. That happens when
+    /// flushing requests the next pages of a list, or serves a request that had waited for room.
     mutating func hasUnpublished() -> Bool {
         let shards = unsafe state.pointee.shardCount
         guard shards > 1 else { return false }

@@ -9,8 +9,8 @@ extension Shard {
         mail.pending.ticket(appendPlace(line, shape))
     }
 
-    /// Whether a connection may have one more request in flight on other shards. Its client may not
-    /// read the replies, so those of a long pipeline are counted in advance.
+    /// Whether a connection may have one more request in flight on other shards. The client might
+    /// never read the replies, so a long pipeline is charged to client memory in advance.
     @inline(__always)
     mutating func mayAwaitMore(_ line: Line) -> Bool {
         let count = line.pendingCount
@@ -64,7 +64,7 @@ extension Shard {
             && hasBlockRoom(line)
     }
 
-    /// Sends the replies whose turn it is, as far as there is room.
+    /// Sends the ready replies that are next in order, as far as the output has room.
     mutating func sendReady(_ line: Line) {
         while line.state == .open,
             line.firstPending != PendingReplies.none

@@ -14,11 +14,11 @@ import Machine
         case check
         /// How many subscribers the key has.
         case listeners
-        /// Adds to a user's history.
+        /// Adds counts to a user's usage history.
         case addUse
     }
 
-    /// What the client sends and gets.
+    /// The format of the request's body and of the reply.
     enum Form: UInt8 {
         /// The record, as JSON.
         case record
@@ -36,7 +36,8 @@ import Machine
     var needsSync = false
     /// What `X-Consistency` asks for.
     var consistency = TableConsistency.inherited
-    /// It may run again, so its use is counted when it is answered.
+    /// The work is a draft of a strong operation and may run again. So its usage is counted only
+    /// when it is answered.
     var isDraft = false
     var asker = Asker.nobody
     var table: TableNumber
@@ -61,7 +62,7 @@ import Machine
     }
 }
 
-/// What the head of a reply contains besides the usual fields.
+/// The optional header fields of a reply.
 struct AnswerExtras {
     static let none = AnswerExtras()
 
@@ -139,8 +140,8 @@ enum Message {
         var ifMatchCount: Int32
         var ifNoneMatchCount: Int32
         var valueCount: UInt32
-        /// Memory of its own for the value, which the receiver frees. Nil: the value follows the
-        /// message.
+        /// A separate allocation with the value, which the receiver frees. Nil: the value follows
+        /// the message.
         var valueMemory: UnsafeMutableRawPointer?
     }
 
@@ -153,7 +154,7 @@ enum Message {
         var ticket: UInt64
     }
 
-    /// The whole reply to such a GET, from its status line on.
+    /// The whole HTTP reply to a `Read`, from its status line on.
     struct ReadAnswer {
         var kind = Kind.readAnswer
         var count: UInt32

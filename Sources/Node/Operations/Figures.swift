@@ -6,8 +6,8 @@ struct Figures {
     let shown: ShardFigures
     /// Requests whose duration has been counted.
     var timedRequests: UInt64 = 0
-    /// Nothing that the metrics show has changed since the last measurement, which was at this
-    /// position.
+    /// Whether the keyspace figures are up to date, and the log position at which they were
+    /// measured.
     var isMeasured = false
     var measuredPosition: CommitPosition = 0
 

@@ -82,8 +82,8 @@ struct ShardTally: BitwiseCopyable {
     /// events.
     var pushNs: UInt64 = 0
 
-    /// The time of all turns; and the same, with each turn counted once for every request that it
-    /// answered.
+    /// `turnNs` is the total time of all turns. `serviceNs` counts each turn once for every request
+    /// that it answered.
     var turnNs: UInt64 = 0
     var serviceNs: UInt64 = 0
     /// The time that turns have spent on snapshots and dumps.

@@ -29,7 +29,7 @@ struct DumpImport {
     /// Imports the file if it exists and the directory has never had records.
     func runAtFirstStart() throws(LoadFailure) {
         guard unsafe access(file.path, F_OK) == 0 else { return try discardUnfinished() }
-        // SAVE and BGSAVE will replace this file, so it needs a second name.
+        // SAVE and BGSAVE will overwrite this file. If records are left out, a hard link keeps it.
         _ = try run(keepingAs: file.path + ".imported")
     }
 

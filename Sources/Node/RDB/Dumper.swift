@@ -5,9 +5,9 @@ import Synchronization
 /// Writes dumps for Redis, for SAVE and BGSAVE. One dump runs at a time, while the node continues
 /// to serve.
 ///
-/// Each shard walks its databases in the order of their keys, a slice each turn. It hands rows to
+/// Each shard scans its databases in the order of their keys, a slice each turn. It hands rows to
 /// one worker, which writes a temporary file, syncs it, and replaces the previous dump. So each key
-/// is written once, with the value that it has when the walk reaches it: a key that changes during
+/// is written once, with the value that it has when the scan reaches it. A key that changes during
 /// the dump is saved either with its old or with its new value. Nothing is copied on write, and
 /// nobody waits.
 @safe final class Dumper: @unchecked Sendable {

@@ -11,7 +11,7 @@ import Machine
 @safe struct Channels: ~Copyable {
     static let none = UInt32.max
 
-    /// The client memory that is counted for a subscription, and for a name in addition to its
+    /// The client memory counted for one subscription, and for one name in addition to the name's
     /// bytes.
     static let subscriptionBytes = 48
     static let nameBytes = 96
@@ -60,16 +60,16 @@ import Machine
         var last = Channels.none
     }
 
-    /// What a session stores about its channels, and separately about its patterns.
+    /// A session's subscription state. A session has one for channels and one for patterns.
     struct Own {
         var subscriber = Channels.none
         var count = 0
-        /// Patterns other than a prefix with a star. Only these have to be compared with a
-        /// channel's name.
+        /// How many of the patterns are not of the form `prefix*`. Only those must be matched
+        /// against a channel's name.
         var compared = 0
     }
 
-    /// Only this much of the text before a wildcard is used to find a pattern.
+    /// The pattern index uses at most this many bytes of the text before a wildcard.
     private static let fixedMax = 64
 
     private let hashing: KeyHash
@@ -271,8 +271,8 @@ import Machine
         unsafe names.place(number).pointee.bytes
     }
 
-    /// Adds to `found` the numbers of all patterns that may match a channel: those whose text
-    /// before the first wildcard does.
+    /// Adds to `found` the numbers of all patterns that may match a channel: the channel's name
+    /// starts with their text before the first wildcard.
     func findPatterns(for channel: UnsafeRawBufferPointer, into found: inout [UInt32]) {
         guard patternCount > 0 else { return }
         var beginning = PrefixHash(hashing, 0)
@@ -351,8 +351,8 @@ import Machine
         return Self.none
     }
 
-    /// Whether a pattern is a prefix with a star. Such patterns are found by hash, so a message
-    /// costs no time for those that do not match.
+    /// Whether a pattern has the form `prefix*`. Such patterns are found by hash, so those that do
+    /// not match a message cost no time.
     static func isBeginning(_ pattern: UnsafeRawBufferPointer) -> Bool {
         guard unsafe pattern.last == UInt8(ascii: "*"), pattern.count <= fixedMax + 1 else {
             return false

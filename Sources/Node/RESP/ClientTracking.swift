@@ -4,7 +4,7 @@ import Keyspace
 struct TrackingOptions {
     enum Mode { case reads, optIn, optOut, broadcast }
 
-    /// For all prefixes of a connection together.
+    /// The size limit for all prefixes of one connection together.
     static let prefixBytesMax = 4096
     /// Memory for a prefix besides its bytes.
     private static let prefixOwnBytes = 64
@@ -24,7 +24,7 @@ struct TrackingOptions {
 /// A server may always invalidate more than a client has read. So where the node cannot remember
 /// another key, it notifies the client of all keys instead.
 final class ClientTracking {
-    /// A larger set would hold the shard up for milliseconds when it grows.
+    /// A larger set would block the shard for milliseconds when it grows.
     static let keysMax = 65_536
     /// Client memory for a key: its hash, and free slots of the set.
     private static let keyBytes = 24
@@ -48,7 +48,8 @@ final class ClientTracking {
     /// Whether the client caches the reply to its next command.
     var cachesNext: Bool { (options.mode == .optIn) == hasCachingOverride }
 
-    /// Takes options that include the earlier prefixes. False: client memory is full.
+    /// Replaces the options. The new ones must include the earlier prefixes. False: client memory
+    /// is full.
     func adopt(_ options: TrackingOptions) -> Bool {
         let more = options.bytes - self.options.bytes
         guard more == 0 || held.grow(by: more) else { return false }
@@ -84,7 +85,7 @@ final class ClientTracking {
     }
 }
 
-/// Where a RESP connection is, and whose it is.
+/// The shard, slot and user of a RESP connection.
 struct ClientPlace {
     let shard: Int
     let line: UInt32

@@ -68,7 +68,7 @@ struct KeyEventClasses: OptionSet {
         ("K", .keyspace), ("E", .keyevent), ("m", KeyEventClasses(rawValue: 1 << 12)),
         ("n", .new),
     ]
-    /// What `A` stands for: the first ten.
+    /// The classes that the letter `A` selects: the first ten in `letters`.
     private static var all: KeyEventClasses {
         letters.prefix(10).reduce(into: []) { $0.insert($1.1) }
     }
@@ -102,7 +102,8 @@ struct KeyEventClasses: OptionSet {
 
 /// Keyspace notifications: a message for each change, on channels that clients subscribe to.
 extension Shard {
-    /// Checked at every write, so it must stay a single load.
+    /// Whether keyspace notifications are on. Every write checks this, so it must stay a single
+    /// load.
     @inline(__always)
     var notifies: Bool { unsafe state.pointee.keyEvents.load(ordering: .relaxed) != 0 }
 
@@ -110,8 +111,8 @@ extension Shard {
         KeyEventClasses(rawValue: unsafe state.pointee.keyEvents.load(ordering: .relaxed)).text
     }
 
-    /// Selects events for this run and the next ones. False: the text has a letter that Redis does not
-    /// know.
+    /// Sets `notify-keyspace-events` and stores it for later restarts. False: the text has a letter
+    /// that Redis does not know.
     mutating func setNotifiedEvents(_ text: String) -> Bool {
         guard let classes = KeyEventClasses(text) else { return false }
         unsafe state.pointee.keyEvents.store(classes.rawValue, ordering: .relaxed)
@@ -169,8 +170,8 @@ extension Shard {
         }
     }
 
-    /// Notifies of a new key, and of a change that no RESP command has announced: one made over another
-    /// protocol, an expiry, or an eviction.
+    /// Notifies of a new key, and of a change that no RESP command has announced: one made over
+    /// another protocol, an expiry, or an eviction.
     mutating func announce(_ change: Change) {
         unsafe resp.pointee.changedOwner = change.record.owner
         let lostFields = store.expiresFields && change.position == 0

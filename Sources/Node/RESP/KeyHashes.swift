@@ -17,9 +17,9 @@ struct KeyHashes {
     var isEmpty: Bool { all.isEmpty }
     var count: Int { all.count }
 
-    /// Makes room for `count` hashes, in an empty set. Otherwise the table would be built anew
-    /// again and again, and for half a million hashes that takes tens of milliseconds.
-    /// One call clears at most 256 KiB. False: call again, before the first `insert`.
+    /// Makes room for `count` hashes in an empty set. Otherwise the table would be rebuilt many
+    /// times, which takes tens of milliseconds for half a million hashes. One call clears at most
+    /// 256 KiB. False: call again, before the first `insert`.
     mutating func reserve(_ count: Int) -> Bool {
         guard all.isEmpty, count > Self.listedMax else { return true }
         all.reserveCapacity(count)
@@ -60,8 +60,8 @@ struct KeyHashes {
         for hash in all { place(hash) }
     }
 
-    /// The lowest bit of a hash is replaced by the mark of a used slot. So two keys that differ
-    /// only in that bit wait for each other without need, which is rarer than any hardware fault.
+    /// Stores a hash with its lowest bit set, which marks the slot as used. Two keys whose hashes
+    /// differ only in that bit then block each other, but that is rarer than a hardware fault.
     private mutating func place(_ hash: UInt64) {
         let mask = table.count - 1
         var place = Int(truncatingIfNeeded: hash >> 1) & mask

@@ -2,12 +2,12 @@ import Keyspace
 import Machine
 import Wire
 
-/// A command that needs more time than one turn has for it: it goes through a long list, a large
-/// collection, or all keys of a table.
+/// A command that is too slow for one turn: it goes through a long list, a large collection, or all
+/// keys of a table.
 ///
 /// The shard that owns the key runs the command in slices, between other requests, and sends one
-/// reply at the end. The key is locked meanwhile, as by a transaction: other requests for the key
-/// wait, so nobody reads or changes the list. KEYS locks nothing.
+/// reply at the end. The key is locked meanwhile, as in a transaction, so other requests for the
+/// key wait. KEYS locks nothing.
 @safe struct LongCommand: ~Copyable {
     enum Work {
         case list(ListWalk)
@@ -15,7 +15,7 @@ import Wire
         case keys(KeysWalk)
         /// Runs in one step, in the part of a turn that is reserved for long commands.
         case whole
-        /// Its client has left.
+        /// The command's client has disconnected.
         case abandoned
     }
 
@@ -34,7 +34,7 @@ import Wire
     var gathered = MemberBuffer()
     /// The command changes its key in several steps, and has written the first of them to the log.
     var isWriting = false
-    /// The log position of its last change, for its transaction.
+    /// The log position of the command's last change, which its transaction needs.
     var last: CommitPosition = 0
     var out = RESPWriter(capacity: 4096)
     /// The output up to this position is already in counted client memory.
@@ -71,15 +71,15 @@ import Wire
 extension Shard {
     /// A command that is estimated to take longer runs in slices.
     private static var longEffortUs: Int { 200 }
-    /// The same limit for all commands of a transaction together.
+    /// The same threshold for all commands of a transaction together.
     private static var longQueueEffortUs: Int { 2000 }
     /// The time that each turn has for slices.
     private static var slicesNs: UInt64 { 500_000 }
     /// List elements, or keys, that are processed between two readings of the clock.
     private static var stepElements: Int { 8192 }
     private static var stepKeys: Int { 256 }
-    /// Members that are read between two readings of the clock, and members that are changed, or looked
-    /// for in other collections.
+    /// How many members are processed between two readings of the clock: when they are only read,
+    /// and when they are changed or looked up in other collections.
     private static var stepMembers: Int { 1024 }
     private static var stepChanges: Int { 512 }
     /// Once this much output is not counted yet, it moves to counted client memory.
@@ -100,7 +100,7 @@ extension Shard {
         case .keys:
             // A pattern may be compared at every position of a key.
             return store.keyspace.count(of: context.table) * max(8, unsafe words[1].count) / 64
-        // The most that LCS may take: an earlier command of the transaction can still make its strings.
+        // Assume the worst case: an earlier command of the transaction may still write the strings.
         case .lcs: return 10_000
         case .copy, .rename, .renamenx:
             let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
@@ -306,7 +306,7 @@ extension Shard {
         if head.facts.changesInSlices, unsafe long.pointee.hold != 0,
             unsafe !long.pointee.isWriting
         {
-            // A snapshot may have to end first.
+            // The write may have to wait for a snapshot to end.
             guard beginWriting(unsafe long.pointee.hold) else {
                 store.logMark = mark
                 unsafe state.pointee.sendsOwnEvents = false

@@ -3,12 +3,13 @@ import Machine
 import Synchronization
 import Wire
 
-/// What SELECT can choose: a database by its number, or a table by its name.
+/// The targets of SELECT: a database by its number, or a table by its name.
 enum RESPDatabases {
-    /// The default of Redis.
+    /// The default number of databases in Redis.
     static let count = 16
 
-    /// A word without a letter is meant as a number, so a table named `3` is never mistaken for `db3`.
+    /// A word without a letter is meant as a number, so a table named `3` is never mistaken for
+    /// `db3`.
     static func isName(_ word: UnsafeRawBufferPointer) -> Bool {
         unsafe word.prefix(TableName.bytesMax).contains { ($0 | 0x20) &- 0x61 < 26 }
     }
@@ -63,8 +64,8 @@ extension Shard {
             ?? String(decoding: bytes, as: UTF8.self)
     }
 
-    /// Whether a tracking client may have read from a table. Until a client selects a table by name,
-    /// busy tables of HTTP do not disturb the caches of Redis clients.
+    /// Whether a tracking client may have read from a table. Until a client selects a table by
+    /// name, writes to tables that only HTTP uses do not invalidate the caches of Redis clients.
     mutating func mayBeCached(_ table: TableNumber) -> Bool {
         if unsafe state.pointee.desk.hasSelectedByName.load(ordering: .sequentiallyConsistent) {
             return table >= ReservedTable.count && space(of: table) == .shared

@@ -64,7 +64,8 @@ extension Shard {
         }
         flushReplies(line)
         guard line.state == .open else { return true }
-        // A command whose reply is discarded takes a slot, too: that limits how many are in flight.
+        // A command whose reply is discarded takes a reply slot too, which limits how many commands
+        // are in flight.
         let ticket = awaitAnswer(line, [])
         if unsafe state.pointee.mutes, let place = mail.pending.place(of: ticket) {
             unsafe mail.pending.places[Int(place)].isMuted = true
@@ -187,8 +188,8 @@ extension Shard {
         unsafe state.pointee.release(Int(head.packedBytes))
     }
 
-    /// Refuses a command whose key is locked: it would have to wait, and client memory is full or a script
-    /// has run for too long.
+    /// Refuses a command whose key is locked: it would have to wait, and client memory is full or a
+    /// script has run for too long.
     private mutating func refuseToWait(
         _ head: Message.Command, from shard: Int, _ why: StaticString
     ) {
@@ -271,7 +272,7 @@ extension Shard {
             as: Message.CommandReply.self)
     }
 
-    /// See `Shard.commit`.
+    /// Marks a reply whose write did not reach the log. See `Shard.commit`.
     func withholdReply(_ place: UnsafeMutableRawPointer) {
         unsafe place.assumingMemoryBound(to: Message.CommandReply.self).pointee.isWithheld = true
     }

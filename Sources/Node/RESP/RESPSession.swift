@@ -34,7 +34,7 @@ enum PartStep: UInt8 {
     case borrow
     /// For blocking commands: a client starts to wait, stops waiting, or is woken.
     case wait, leave, call
-    /// Writes a record from such a block.
+    /// Writes a record from a block that `dump` returned.
     case restore
     /// Returns the stamp of a key's record; 0 if the key does not exist.
     case stamp
@@ -89,7 +89,8 @@ enum PartStep: UInt8 {
     var isMonitor = false
     /// READONLY: reads of strong tables get what this node has.
     var readsLocally = false
-    /// The next command waits until the node has caught up with the strong log; then whether it has.
+    /// Whether the next command waits for this node to catch up with the strong log, and the result
+    /// of that wait.
     var awaitsAgreement = false
     var agreement: Bool? = nil
     /// CLIENT PAUSE is delaying this connection's next command.
@@ -135,7 +136,7 @@ enum PartStep: UInt8 {
     var bytes: UnsafeMutablePointer<UInt8>
     var count = 0
     var capacity: Int
-    /// The value of `count` at the last check whether the client sends fast enough.
+    /// The value of `count` when the client's sending speed was last checked.
     var countBefore = 0
     var parser = RESPRequestParser()
     var arguments = RESPArguments()
@@ -157,7 +158,8 @@ enum PartStep: UInt8 {
         self.capacity = capacity
     }
 
-    /// `realloc` moves the pages of a large block. A copy of megabytes would hold the shard up.
+    /// Uses `realloc`, which remaps the pages of a large block. Copying megabytes would block the
+    /// shard.
     private static func resized(
         _ bytes: UnsafeMutablePointer<UInt8>?, to capacity: Int
     ) -> UnsafeMutablePointer<UInt8> {
@@ -178,8 +180,7 @@ enum PartStep: UInt8 {
     var entries: [Entry] = []
     /// A command was refused while queueing, so EXEC refuses the whole transaction.
     var isBroken = false
-    /// Counts the queue's memory where the client decides how long the queue gets; nil: not
-    /// counted.
+    /// Counts the queue as client memory if the client controls its length; nil: not counted.
     private let held: HeldBytes?
     private var words: [UInt64] = []
     /// The queue's only command, if it was adopted and not packed.
@@ -214,8 +215,8 @@ enum PartStep: UInt8 {
         return true
     }
 
-    /// Makes a long command the queue's only one, in the memory in which it arrived: a copy of
-    /// megabytes would hold the shard up. False: client memory is full.
+    /// Makes a long command the queue's only one. The command stays in its own buffer, because
+    /// copying megabytes would block the shard. False: client memory is full.
     mutating func adopt(
         _ facts: CommandFacts, _ context: RESPContext, _ command: ArrivingCommand
     ) -> Bool {
@@ -226,7 +227,8 @@ enum PartStep: UInt8 {
         return true
     }
 
-    /// The command's bytes, and for each word its position and the hash that locks its key.
+    /// The client memory for an adopted command: its bytes, plus a position and a lock hash for
+    /// each word.
     static func bytes(adopting command: ArrivingCommand) -> Int {
         command.capacity + 16 * command.arguments.count
     }

@@ -50,8 +50,8 @@ import Wire
     /// A loop is running the work that waited for locks. If that work releases more locks, the same
     /// loop continues, so there is no recursion.
     var isReleasing = false
-    /// Transactions that have written on this shard and are not released yet. Each with the log
-    /// position of its first record, in log order.
+    /// Transactions that have written on this shard and still hold their locks, each with the log
+    /// position of its first record. In log order.
     var uncommitted: [(id: UInt64, position: CommitPosition)] = []
     /// How many writing transactions this shard coordinates at the moment.
     var activeWriters = 0
@@ -88,7 +88,7 @@ import Wire
     var trackers: Set<UInt32> = []
     /// Connections of this shard that sent MONITOR.
     var monitors: Set<UInt32> = []
-    /// Connections of this shard whose next command CLIENT PAUSE holds up.
+    /// Connections of this shard whose next command is delayed by CLIENT PAUSE.
     var paused: [UInt32] = []
     /// The connection of the current command; nil: the connection is on another shard.
     var served: UInt32? = nil
@@ -101,8 +101,8 @@ import Wire
     }
 }
 
-/// A buffer that grows to the longest value it had to hold. Memory past a bound is freed when the
-/// next short value comes.
+/// A buffer that grows to fit the longest value. A buffer above `keptBytesMax` shrinks again at the
+/// next smaller value.
 @safe struct ByteRoom: ~Copyable {
     private static let keptBytesMax = 1 << 20
     private(set) var base: UnsafeMutableRawPointer

@@ -8,13 +8,13 @@ extension Message {
         var kind = Kind.abandoned
         /// True: asks whether the client is still there. False: reports that it is gone.
         var isQuestion: Bool
-        /// The command has taken long already.
+        /// The command has run for longer than `halfOpenMsMax`.
         var isOld = false
         var ticket: UInt64
     }
 }
 
-/// Long commands that nobody waits for any more.
+/// Long commands whose client has disconnected.
 ///
 /// A read is cancelled. A write still runs, because a client may send it, disconnect, and expect it
 /// to take effect.

@@ -8,9 +8,10 @@ extension Shard {
     /// The blocks of output that may wait for one subscriber: 4 MiB. Past that the connection is
     /// closed, as in Redis.
     private static var waitingBlocksMax: UInt32 { 256 }
-    /// Channels and patterns of one connection.
+    /// The most channels and patterns that one connection may subscribe to.
     private static var subscriptionsMax: Int { 16_384 }
-    /// Patterns of one connection that may have to be compared with every channel published to.
+    /// The most patterns per connection that are not of the form `prefix*`. Each may have to be
+    /// matched against every published channel.
     private static var comparedMax: Int { 1024 }
     /// How many subscriptions of closed connections are removed in one turn: this takes half a
     /// millisecond.
@@ -210,7 +211,8 @@ extension Shard {
             ? deliverSharded(channel, message) : deliver(channel, message) { _ in true }
     }
 
-    /// SPUBLISH: the same for a channel that SSUBSCRIBE names. No pattern matches it.
+    /// SPUBLISH: delivers a message to this shard's SSUBSCRIBE clients, and replies with their
+    /// number. Patterns never match.
     mutating func publishSharded(_ words: RESPWords, into out: inout RESPWriter) {
         out.integer(unsafe deliverSharded(words[1], words[2]))
         if number == 0 { unsafe publishToNodes(words[1], words[2], isSharded: true) }

@@ -187,7 +187,7 @@ extension Shard {
 }
 
 extension RESPWriter {
-    /// `+NAME text`
+    /// Writes a simple string: `+NAME text`.
     mutating func simple(_ text: StaticString, of name: String) {
         add(byte: UInt8(ascii: "+"))
         add(name)

@@ -41,7 +41,8 @@ extension Shard {
         return ClientFilter.kill(words, count, into: &out)
     }
 
-    /// A participant's part. The last word is the id of the client that sent the command.
+    /// Runs this shard's part of CLIENT LIST or CLIENT KILL. The last word is the id of the client
+    /// that sent the command.
     mutating func executeClients(_ words: RESPWords, into out: inout RESPWriter) {
         let count = words.count - 1
         guard let filter = clientFilter(words, count, into: &out) else { return }
@@ -90,9 +91,9 @@ struct ClientFilter {
     private enum Kind { case normal, pubsub, other }
 
     var kills = false
-    /// CLIENT UNBLOCK: the clients are not disconnected, but wait no longer.
+    /// Set for CLIENT UNBLOCK: the selected clients are unblocked instead of disconnected.
     var unblocks: Unblocking? = nil
-    /// `CLIENT KILL address`, which has another reply.
+    /// The old form `CLIENT KILL address`, which has a different reply.
     private var isOldForm = false
     private var ids: [UInt64]?
     private var kind: Kind?

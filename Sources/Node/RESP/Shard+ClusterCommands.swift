@@ -1,9 +1,11 @@
 import Machine
 import Wire
 
-/// What a cluster adds to commands: most writes wait for the home, and WAIT waits for receipts.
+/// Commands in a cluster. Most writes wait until this node is the home (see `Home`), and WAIT waits
+/// for other members to acknowledge.
 extension Shard {
-    /// WAIT answers after this time at the latest: it keeps a slot even if its client has left.
+    /// The longest timeout of WAIT. A WAIT occupies a reply slot even after its client has
+    /// disconnected.
     private static var waitMsMax: Int64 { 60_000 }
 
     /// Whether a command's writes depend on the data that it reads.
@@ -42,7 +44,8 @@ extension Shard {
         return .waits
     }
 
-    /// Keeps the home on this node until the transaction ends, if the transaction needs it.
+    /// Keeps this node the cluster's home until the transaction ends, if the transaction needs
+    /// that.
     mutating func holdHome(for transaction: UnsafeMutablePointer<RESPTransaction>) {
         guard isInCluster, unsafe transaction.pointee.writes else { return }
         let queue = unsafe transaction.pointee.queue
@@ -55,7 +58,8 @@ extension Shard {
         holdHome()
     }
 
-    /// Whether a write that reads first runs over several turns.
+    /// Whether a long command that writes is in progress. Such a write needs this node to stay the
+    /// home.
     var hasLongHomeWrite: Bool {
         mutating get {
             let resp = unsafe resp
@@ -65,7 +69,8 @@ extension Shard {
         }
     }
 
-    /// A WAIT outlives its connection, so the connection limit does not bound them.
+    /// The most pending WAIT commands. They outlive their connections, so the connection limit does
+    /// not bound them.
     private static var waitsMax: Int { 4096 }
 
     private mutating func waitForReceipts(

@@ -81,7 +81,7 @@ extension Shard {
             return true
         }
         if unsafe state.pointee.mutes, facts.flags.contains(.readonly) {
-            // The reply is a read's only effect, and nobody wants it.
+            // Skip the read: its only effect is the reply, which would be discarded.
             countCommand(facts)
             return true
         }
@@ -190,7 +190,8 @@ extension Shard {
             return fitsQuota(keys: words.count / 2, bytes: bytes, context.asker)
                 ? nil : Self.overQuota
         case .publish where unsafe words[1].bytes.equals(Self.topologyChannel):
-            // Clients send their passwords to the members that it names.
+            // Clients trust this channel: they send their passwords to the members that its
+            // messages name.
             return "NOPERM only the node publishes on this channel"
         case .publish, .spublish, .subscribe, .psubscribe, .ssubscribe, .pubsub:
             guard store.tables[context.table].space != .shared else { return nil }
@@ -203,7 +204,7 @@ extension Shard {
         }
     }
 
-    /// The most keys of a command that cannot run in parts. Other clients wait while it looks at them.
+    /// The most keys in a command that cannot run in parts. Other clients wait while it runs.
     private static var undividedKeysMax: Int { 4096 }
 
     @inline(never)
@@ -240,8 +241,8 @@ extension Shard {
         return true
     }
 
-    /// How many keys a blocking command may name: all of them are locked while it looks for an element,
-    /// and remembered while it waits.
+    /// How many keys a blocking command may name: all of them are locked while it looks for an
+    /// element, and remembered while it waits.
     private static var waitedKeysMax: Int { 1024 }
 
     /// Whether the client may wait for these keys; if not, the error has been written. Checked
@@ -286,7 +287,7 @@ extension Shard {
         return (first...last).allSatisfy { unsafe words[$0].count <= Key.bytesMax }
     }
 
-    /// EXEC with arguments. As in Redis, it ends the transaction all the same.
+    /// Refuses an EXEC with arguments. As in Redis, this still ends the transaction.
     private mutating func refuseExec(_ session: UnsafeMutablePointer<RESPSession>) {
         unsafe session.pointee.queue = nil
         unsafe session.pointee.unwatch()

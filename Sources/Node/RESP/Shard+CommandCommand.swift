@@ -99,7 +99,7 @@ extension Shard {
         out.bulk("spec")
         out.map(3)
         out.bulk("lastkey")
-        // Relative to the first key.
+        // The position of the last key is relative to the first key.
         out.integer(row.keys.last < 0 ? row.keys.last : row.keys.last - row.keys.first)
         out.bulk("keystep")
         out.integer(row.keys.step)

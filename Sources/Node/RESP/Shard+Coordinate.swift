@@ -6,11 +6,12 @@ import Wire
 /// The coordinator's side of transactions over several shards: lock the keys, check the watched
 /// ones, execute the commands, release the locks. See docs/transactions.md.
 extension Shard {
-    /// Keys that are collected between two readings of the clock.
+    /// How many keys are collected between two readings of the clock.
     private static var claimStep: Int { 4096 }
     /// How many commands of one transaction may be in flight.
     private static var windowMax: Int { 256 }
-    /// The same limit for commands that may take long, because a sent command cannot be cancelled.
+    /// The in-flight limit for commands that may be slow. It is lower because a sent command cannot
+    /// be cancelled.
     private static var longWindowMax: Int { 4 }
     /// How long a transaction may hold its locks and still start further reads.
     private static var readingMsMax: UInt64 { 10_000 }
@@ -281,8 +282,8 @@ extension Shard {
     /// Whether a transaction ran out of time in the last turn before it was done.
     var hasTransactionWork: Bool { mutating get { unsafe resp.pointee.continues } }
 
-    /// Continues the transactions that found no free slot for a reply or ran out of time. Those for
-    /// which this turn has no time come first in the next one.
+    /// Continues the transactions that found no free reply slot or ran out of time. If this turn
+    /// has no time for some of them, they go first in the next turn.
     mutating func resumeTransactions() {
         let state = unsafe resp
         unsafe state.pointee.continues = false

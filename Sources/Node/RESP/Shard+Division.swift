@@ -21,7 +21,7 @@ struct Division {
 /// of only some parts.
 extension Shard {
     private static var dividedFrom: Int { 1024 }
-    /// The words in a part: a multiple of every command's key step.
+    /// How many words a part has. This is a multiple of every command's key step.
     private static var partWords: Int { 256 }
 
     @inline(__always)

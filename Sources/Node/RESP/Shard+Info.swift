@@ -13,7 +13,7 @@ extension Shard {
             "commandstats", "cluster", "keyspace",
         ]
     }
-    /// All sections but the long ones.
+    /// The default sections of INFO: all except `commandstats`.
     private static var usualSections: [String] { sections.filter { $0 != "commandstats" } }
 
     private mutating func sections(_ words: RESPWords) -> [String] {
@@ -121,7 +121,7 @@ extension Shard {
         ]
     }
 
-    /// The log takes the place of Redis' append-only file, and a snapshot that of its rewriting.
+    /// INFO reports the log as Redis' append-only file, and a snapshot as a rewrite of that file.
     private mutating func persistenceFigures() -> [(String, String)] {
         let dumps =
             store.durability.dumper?.figures

@@ -120,7 +120,7 @@ extension Shard {
         return isPacked ? "listpack" : members.kind == .hash ? "hashtable" : "skiplist"
     }
 
-    /// A kind of value by the name that TYPE gives it.
+    /// The kind of value for a type name that TYPE returns.
     private static func kind(named word: UnsafeRawBufferPointer) -> ValueKind? {
         if unsafe word.isOption("string") { return .bytes }
         if unsafe word.isOption("list") { return .list }
@@ -149,8 +149,8 @@ extension Shard {
             guard unsafe mayRename(source, target, context, onlyNew, into: &out) else {
                 return true
             }
-            // Both changes need log space. With space for only one, the record would exist under both
-            // keys.
+            // Both changes need log space. With space for only one, the record would exist under
+            // both keys.
             guard
                 storesInSteps(walk, valueBytes: record.valueCount)
                     || hasLogRoom(changes: 2, valueBytes: record.valueCount)
@@ -170,7 +170,7 @@ extension Shard {
         return true
     }
 
-    /// False: the reply has been written.
+    /// Checks whether a rename should go ahead. False: the reply has been written.
     private mutating func mayRename(
         _ source: UnsafeRawBufferPointer, _ target: UnsafeRawBufferPointer,
         _ context: RESPContext, _ onlyNew: Bool, into out: inout RESPWriter
@@ -216,7 +216,7 @@ extension Shard {
                     &walk, Members(record.value), as: key, context, expiry, event, into: &out)
             }
         }
-        // A value to store must not be inside the arena.
+        // Copy the value out first: the value to store must not be inside the arena.
         let resp = unsafe resp
         let room: UnsafeMutableRawBufferPointer
         if record.kind == .list {
@@ -432,8 +432,8 @@ extension Shard {
         _ walk: inout KeysWalk, _ words: RESPWords, _ context: RESPContext, steps: Int,
         into out: inout RESPWriter
     ) -> Bool {
-        // Checked once. If the table is closed to the client meanwhile, `access` hides the remaining
-        // keys.
+        // Checked once. If the table is closed to the client meanwhile, `access` hides the
+        // remaining keys.
         guard !walk.last.isEmpty || mayReadTable(context, into: &out) else { return true }
         let access = reading(context.table, context.asker)
         let pattern = unsafe words[1]
@@ -597,7 +597,7 @@ struct KeysWalk {
 /// Where a SCAN continues: a shard, and a position in its index. Clients see it as one number,
 /// which is 0 at the start and at the end.
 struct ScanCursor: Equatable {
-    /// The bits of an index position below this one are always 0.
+    /// The lowest 38 bits of an index position are always 0.
     private static let placeShift: UInt64 = 38
     private static let shardBits: UInt64 = 8
 

@@ -104,7 +104,7 @@ extension Shard {
         return true
     }
 
-    /// The next elements of a long range.
+    /// Writes the next elements of a long LRANGE reply.
     private mutating func listRange(
         _ walk: inout ListWalk, _ words: RESPWords, _ context: RESPContext, _ steps: Int,
         into out: inout RESPWriter
@@ -352,7 +352,7 @@ extension Shard {
         var lookedMax: Int64 = 0
     }
 
-    /// nil: the error has been written.
+    /// Parses the options of LPOS. nil: the error has been written.
     private mutating func listPositionOptions(
         _ words: RESPWords, into out: inout RESPWriter
     ) -> PositionOptions? {

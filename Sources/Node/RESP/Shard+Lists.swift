@@ -237,8 +237,8 @@ extension Shard {
         }
     }
 
-    /// The list that LRANGE names, and the indexes of the elements it asks for. nil: the reply has been
-    /// written.
+    /// The list that LRANGE names, and the indexes of the elements it asks for. nil: the reply has
+    /// been written.
     mutating func rangeOfList(
         _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
     ) -> (list: ListForm, range: Range<Int>)? {

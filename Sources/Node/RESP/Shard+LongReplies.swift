@@ -8,7 +8,7 @@ final class LongReply {
 
     init(_ text: LongText) { self.text = text }
 
-    /// A retained reference, which `taken` releases.
+    /// A retained reference to this reply. `taken` releases it.
     var retained: UnsafeMutableRawPointer { unsafe Unmanaged.passRetained(self).toOpaque() }
 
     static func taken(_ reference: UnsafeMutableRawPointer) -> LongReply {
@@ -27,7 +27,7 @@ struct TransactionReplies {
 }
 
 /// Long RESP replies: values are sent by reference, other text moves to counted client memory. If
-/// client memory is full, only the command at hand fails, with `-OOM`.
+/// client memory is full, only the current command fails, with `-OOM`.
 extension Shard {
     static var outOfRoom: StaticString {
         "OOM the node's memory for its clients is full: read the pending replies, or try again"
@@ -72,8 +72,9 @@ extension Shard {
         return true
     }
 
-    /// Writes list elements to a reply whose head is written. They are copied in their stored form, and
-    /// become text as the client reads them. False: client memory is full, and the reply is an error.
+    /// Writes list elements to a reply whose head is written. They are copied in their stored form,
+    /// and become text as the client reads them. False: client memory is full, and the reply is an
+    /// error.
     mutating func longRange(
         _ list: ListForm, _ places: Range<Int>, into out: inout RESPWriter, from start: Int
     ) -> Bool {
@@ -140,9 +141,9 @@ extension Shard {
         return true
     }
 
-    /// Called between the values of a reply whose length the client decides: counts what has been
-    /// written since `movedCount`, once it is long. False: client memory is full, and the reply that
-    /// began at `start` is now an error.
+    /// Call between the values of a reply whose length the client controls. Once the output after
+    /// `movedCount` is long, this counts it as client memory. False: client memory is full, and the
+    /// reply that began at `start` is now an error.
     mutating func countReply(
         _ out: inout RESPWriter, from start: Int, _ movedCount: inout Int
     ) -> Bool {
@@ -156,8 +157,8 @@ extension Shard {
         return true
     }
 
-    /// Moves a long reply to counted client memory. If that is full, the reply is dropped, unless it
-    /// holds values that the command has taken out of the store.
+    /// Moves a long reply to counted client memory. If that is full, the reply is dropped, unless
+    /// it holds values that the command has taken out of the store.
     @inline(never)
     mutating func settleReply(_ facts: CommandFacts, from start: Int, _ out: inout RESPWriter) {
         let writes = facts.flags.contains(.write)

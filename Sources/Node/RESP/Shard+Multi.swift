@@ -141,8 +141,8 @@ extension Shard {
         return trace.isThere ? nil : 0
     }
 
-    /// Whether the target of a write exists. A key that the client may not write counts as absent, so
-    /// that the write is refused alike in both cases.
+    /// Whether the target of a write exists. A key that the client may not write counts as absent,
+    /// so that the write is refused alike in both cases.
     mutating func isThere(_ key: UnsafeRawBufferPointer, _ context: RESPContext) -> Bool {
         guard unsafe writing(context.table, context.asker).admits(key) else { return false }
         let key = unsafe Key(context.table, key, store.keyspace.hashing)
@@ -169,7 +169,8 @@ extension Shard {
             return true
         }
         unsafe assignContexts(&queue, session)
-        // A script waits for replies to its commands, which only a transaction does.
+        // A script needs a coordinated transaction, because it waits for the replies to its
+        // commands.
         var isLocal =
             !queue.runsScripts && !isLong(queue) && (!hasLocks || isFree(queue, watched))
         if isLocal, unsafe self.state.pointee.shardCount > 1 {

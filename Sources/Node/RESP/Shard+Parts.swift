@@ -208,7 +208,7 @@ extension Shard {
         var cursor: [UInt8] = []
         var keys: [[UInt8]] = []
         for part in unsafe transaction.pointee.parts {
-            // These are the cursor, the head of the array, and the keys.
+            // The elements are the cursor, the head of the key array, and the keys.
             let elements = unsafe part.reply.withUnsafeBytes { unsafe ReplyText.elements($0) }
             cursor = elements.first ?? []
             keys += elements.dropFirst(2)
@@ -241,7 +241,7 @@ extension Shard {
         return unsafe answered(transaction, number, reply)
     }
 
-    /// Gives every shard a part with the words at these places. Step 1 gets their replies.
+    /// Gives every shard a part with the words at these positions. Step 1 handles their replies.
     private func addressEveryShard(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, words: [Int]
     ) {
@@ -677,7 +677,7 @@ enum RecordBlock {
 
 /// Parses the replies that shards send to each other.
 enum ReplyText {
-    /// `:number`
+    /// Parses an integer reply, `:number`.
     static func number(_ reply: UnsafeRawBufferPointer) -> Int64? {
         guard reply.count > 3, unsafe reply[0] == UInt8(ascii: ":") else { return nil }
         return unsafe RESPNumber.integer(

@@ -48,7 +48,8 @@ extension Shard {
         guard ttl >= 0 else { return out.error("ERR Invalid TTL value, must be >= 0") }
         let (endMs, overflows) = ttl.addingReportingOverflow(isAbsolute ? 0 : turn.wallMs)
         if overflows { return badExpiry(.restore, into: &out) }
-        // The first byte is the kind, and 0 is a string. Members are put in order in one turn.
+        // Limit the size of a collection, because its members are sorted in one turn. The payload's
+        // first byte is its type; 0 is a string.
         if context.asker.isOrdinaryUser, unsafe words[3].count > 64 * 1024, unsafe words[3][0] != 0
         {
             return out.error("ERR a user restores a collection of at most 64 KiB: AUTH as admin")

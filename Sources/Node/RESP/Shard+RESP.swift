@@ -12,8 +12,8 @@ import Wire
 extension Shard {
     /// How many bytes of replies may be collected before they are handed to the connection.
     private static var gatheredBytesMax: Int { 32 * 1024 }
-    /// A command gets memory of its own once this many of its bytes have arrived, or are known to
-    /// be missing.
+    /// A command gets its own buffer once this many of its bytes have arrived, or are known to be
+    /// missing.
     private static var gatherFrom: Int { 4096 }
     /// How many commands get their records prefetched. At most `fetchedAheadMax`, the size of the
     /// buffer for their hashes.
@@ -52,7 +52,8 @@ extension Shard {
         return unsafe session
     }
 
-    /// Sets what a client may send, and who may redirect notifications to it. Both depend on its user.
+    /// Sets a client's request limits, and which clients may redirect notifications to it. Both
+    /// depend on the user that has logged in.
     mutating func applyLogin(_ line: Line, _ session: inout RESPSession) {
         let (id, user) = (session.id, session.context.asker.principal)
         let place =
@@ -224,7 +225,7 @@ extension Shard {
         }
     }
 
-    /// Replies with an error to a command that finds no memory, and frees what it has taken so far.
+    /// Refuses a command for lack of memory, and frees the bytes received so far.
     private mutating func refuseArriving(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ arriving: ArrivingCommand
     ) {

@@ -3,8 +3,8 @@ import Machine
 import Synchronization
 import Wire
 
-/// SAVE, BGSAVE and LASTSAVE are about dumps in the format of Redis. BGREWRITEAOF starts a
-/// snapshot, which does for the log what rewriting does for Redis' append-only file.
+/// SAVE, BGSAVE and LASTSAVE work on dumps in the format of Redis. BGREWRITEAOF starts a snapshot,
+/// which compacts the log as a rewrite compacts Redis' append-only file.
 extension Shard {
     private static var isSaving: StaticString { "ERR Background save already in progress" }
 

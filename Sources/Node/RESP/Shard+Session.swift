@@ -16,7 +16,8 @@ extension Shard {
             unsafe session.pointee.readsLocally = facts.command == .readonly
             unsafe state.pointee.out.ok()
         case .quit:
-            // The session lives on until the client closes, but it can receive nothing more.
+            // The session exists until the client closes, but it must get no more redirected
+            // notifications.
             let id = unsafe session.pointee.id
             unsafe self.state.pointee.desk.clients.withLock { $0[id] = nil }
             unsafe state.pointee.out.ok()
@@ -75,7 +76,7 @@ extension Shard {
         switch words.count {
         case 2 where unsafe APIKey.digest(of: words[1].bytes) != nil:
             unsafe logIn(line, session, apiKey: words[1], into: &state.pointee.out)
-        // What `redis://:PASSWORD@HOST` sends.
+        // A client with the URL `redis://:PASSWORD@HOST` sends only a password.
         case 2 where settings.hasAdmin:
             var admin = Array("admin".utf8)
             unsafe admin.withUnsafeMutableBytes { name in
@@ -91,7 +92,8 @@ extension Shard {
         }
     }
 
-    /// An API key opens the space of its user: the same keys as `/v1/kv`.
+    /// Logs in with an API key. The client then sees its user's private space: the same keys as
+    /// `/v1/kv`.
     private mutating func logIn(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
         apiKey: UnsafeRawBufferPointer, into out: inout RESPWriter
@@ -117,8 +119,8 @@ extension Shard {
 
     private static var secretBytesMax: Int { 1024 }
 
-    /// Sends a name and a secret to the account desk. Later commands on the connection wait for the
-    /// answer, because they may depend on who the client is.
+    /// Sends a name and a secret to shard 0, which handles logins. Later commands on the connection
+    /// wait for the answer, because they may depend on who the client is.
     private mutating func logIn(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
         name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer
@@ -131,8 +133,8 @@ extension Shard {
                     line, session, name: UnsafeRawBufferPointer(name), secret: secret)
             }
         }
-        // No account has such a long name or secret, and the message to the desk has no space for
-        // one.
+        // No account has such a long name or secret, and it would not fit in the login message to
+        // shard 0.
         guard name.count <= OwnerNumbers.nameBytesMax, secret.count <= Self.secretBytesMax else {
             unsafe session.pointee.helloAsked = nil
             let resp = unsafe resp
@@ -151,8 +153,8 @@ extension Shard {
     /// The result of a RESP client's login.
     enum LoginVerdict { case accepted, refused, busy, throttled }
 
-    /// Handles the desk's answer. It is made for HTTP: a status, and JSON with a token that
-    /// identifies the user.
+    /// Handles shard 0's answer to a login. The answer has the HTTP format: a status, and JSON with
+    /// a token that identifies the user.
     mutating func logInAnswered(
         _ line: Line, _ status: HTTPStatus, _ body: UnsafeRawBufferPointer
     ) {

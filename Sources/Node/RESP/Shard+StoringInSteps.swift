@@ -1,9 +1,9 @@
 import Keyspace
 import Wire
 
-/// Large values that a command writes under another key: copies, and stored unions. A part is written in
-/// each step, because the log takes tens of milliseconds for all of a large value. The parts are one
-/// transaction, and the key is locked until the last one is written.
+/// Large values that a command writes under another key: copies, and stored unions. A part is
+/// written in each step, because the log takes tens of milliseconds for all of a large value. The
+/// parts are one transaction, and the key is locked until the last one is written.
 extension Shard {
     enum Storing {
         case more, done
@@ -13,7 +13,7 @@ extension Shard {
 
     /// Smaller values are written in one step.
     private static var wholeBytesMax: Int { 512 * 1024 }
-    /// About how much is written in one step.
+    /// The approximate number of bytes written in one step.
     private static var partBytes: Int { 128 * 1024 }
 
     /// Whether a value is written in steps.
@@ -38,8 +38,8 @@ extension Shard {
 
     // MARK: Collections
 
-    /// Writes the next members of a collection under a key. They must not be in the arena's record of that
-    /// key.
+    /// Writes the next members of a collection under a key. `members` must not point into that
+    /// key's record in the arena.
     mutating func storeNext(
         _ walk: inout MembersWalk, _ members: Members, as key: UnsafeRawBufferPointer,
         _ context: RESPContext, _ expiry: Expiry, _ event: KeyEvent, into out: inout RESPWriter

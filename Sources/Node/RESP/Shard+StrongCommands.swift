@@ -6,9 +6,9 @@ import Wire
 extension Shard {
     enum StrongUse {
         case none
-        /// It names all keys that it uses, so it can run in a draft.
+        /// The command names all its keys, so it can run in a draft (see `Draft`).
         case keys
-        /// It runs as usual once this node has caught up.
+        /// The command runs as usual once this node has caught up with the strong log.
         case look
         case unsupported
     }
@@ -53,7 +53,8 @@ extension Shard {
             || facts.command.mayWriteByScript
     }
 
-    /// nil: the command needs no agreement, or has got it.
+    /// Handles a command that may use a strong table. nil: the command runs as usual, without
+    /// waiting for the cluster's agreement.
     mutating func takeStrong(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
@@ -112,7 +113,8 @@ extension Shard {
         return unsafe propose(queue, watched: watched, line, session.pointee.context)
     }
 
-    /// The command stays in the input, and is taken again with the result.
+    /// Waits until this node has caught up with the strong log. The command stays in the input, and
+    /// is parsed again when the result is known.
     private mutating func awaitAgreement(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
     ) -> Care {
@@ -123,7 +125,8 @@ extension Shard {
                 guard line.state == .open, let session = unsafe line.resp,
                     unsafe session.pointee.id == id
                 else { return }
-                // It asks again if the connection's earlier writes are still on their way.
+                // If the connection's earlier writes are still in flight, leave the result unset.
+                // The command then waits for another round.
                 if !isAgreed || line.pendingCount == 0 {
                     unsafe session.pointee.agreement = isAgreed
                 }
@@ -138,7 +141,7 @@ extension Shard {
         return .waits
     }
 
-    /// `watched` is nil for a single command.
+    /// Proposes a command or a transaction to the cluster. `watched` is nil for a single command.
     private mutating func propose(
         _ queue: CommandQueue, watched: [WatchedKey]?, _ line: Line, _ context: RESPContext
     ) -> Care {
@@ -190,7 +193,7 @@ extension Shard {
         return .isAnswered
     }
 
-    /// A request runs in one turn.
+    /// The limits for one strong request, which must run within one turn.
     private static var strongKeysMax: Int { 4096 }
     private static var strongEffortUsMax: Int { 20_000 }
 
@@ -221,7 +224,7 @@ extension Shard {
             return LongText(unsafe Array(out.written))
         }
         if watched != nil { out.array(queue.entries.count) }
-        // The reply waits for the engine's disks, and not for this shard's log.
+        // The reply waits until the engines have stored the write, not for this shard's log.
         let resp = unsafe resp
         let revealed = unsafe resp.pointee.revealedWrite
         var steps = 0
@@ -284,7 +287,8 @@ extension Shard {
         return .isAnswered
     }
 
-    /// A command that was copied from the input cannot be tried again.
+    /// Waits for a free reply slot. A command that was copied out of the input cannot be retried,
+    /// so it is refused.
     private mutating func waitForSlot() -> Care {
         unsafe resp.pointee.mustSend ? refuse(Self.busy) : .waits
     }

@@ -12,13 +12,14 @@ struct InvalidatedKeys {
         let owner: RecordOwner
     }
 
-    /// Past this number, clients are told to forget everything.
+    /// Above this many keys, clients get one invalidation for all keys.
     static let keysMax = 256
 
     var entries: [Entry] = []
-    /// Clients must forget everything.
+    /// Clients must invalidate their whole cache.
     private(set) var isAll = false
-    /// The one connection that these keys are redirected to; nil: they are for all that track them.
+    /// The one connection that these keys are redirected to; nil: they go to every client that
+    /// tracks them.
     var receiver: (id: UInt64, place: ClientPlace)? = nil
 
     var isEmpty: Bool { entries.isEmpty && !isAll }
@@ -54,7 +55,8 @@ extension Message {
 
 private final class InvalidatedBox {
     let keys: InvalidatedKeys
-    /// Counts redirected keys, of which each tracking client has its own list.
+    /// Counts redirected keys as client memory, because each tracking client has its own list of
+    /// them.
     let held: HeldBytes?
 
     init(_ keys: InvalidatedKeys, heldBy held: HeldBytes? = nil) {
@@ -69,7 +71,7 @@ private final class InvalidatedBox {
 /// that client has read. The notification leaves at the end of the turn, after all replies made
 /// before the change.
 extension Shard {
-    /// Checked at every write, so it must stay a single load.
+    /// Whether any client uses tracking. Every write checks this, so it must stay a single load.
     @inline(__always)
     var hasTrackers: Bool { unsafe state.pointee.trackers.load(ordering: .relaxed) != 0 }
 
@@ -119,7 +121,7 @@ extension Shard {
     private mutating func remember(
         _ facts: CommandFacts, _ words: RESPWords, _ tracking: ClientTracking
     ) {
-        // In a cluster a script may run in a draft on another shard, so its declared keys count.
+        // In a cluster a script may run in a draft on another shard, so track its declared keys.
         let reads =
             facts.command.runsScript ? isInCluster : facts.flags.contains(.readonly)
         guard reads, !tracking.wantsAll
@@ -170,8 +172,8 @@ extension Shard {
                 tracking.mayHaveCached
             else { continue }
             let context = unsafe session.pointee.context
-            // A read that is remembered and not yet answered may see the new value. Its key must
-            // stay, or the client would miss the next change.
+            // A tracked read that is still in flight may see the new value. Keep tracking its key,
+            // or the client would miss the next change.
             let isReading =
                 line.input.count > 0
                 || !line.flags.isDisjoint(with: [.defersReplies, .servesManyKeys])
@@ -384,7 +386,7 @@ extension Shard {
             )
         }
         if unsafe words[2].isOption(mode == .optIn ? "yes" : "no") {
-            // Inside a transaction the exception must not reach the command after EXEC.
+            // Inside a transaction, the override must not carry over to the command after EXEC.
             tracking?.hasCachingOverride = unsafe session.pointee.lastCommand != .exec
             out.ok()
         } else if unsafe words[2].isOption("yes") {

@@ -11,7 +11,7 @@ protocol Conversation {
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
     ) -> Int
 
-    /// Nothing is being sent: sets the deadline for what the client does next.
+    /// Called when nothing is being sent. Sets the deadline for the client's next input.
     static func rest(_ line: Line, in shard: inout Shard)
 
     /// The deadline that `rest` set has passed.

@@ -33,7 +33,8 @@ final class LiveOptions: Sendable {
         enforce(configuration, registry)
     }
 
-    /// A local change arrives here after its sync, so a later one of another node may overtake it.
+    /// Applies an option unless it has a newer value. A local change arrives here only after its
+    /// sync, so a later change from another node may arrive first.
     func set(_ option: SharedOption, to value: String, at stamp: Stamp, _ registry: TableRegistry) {
         values.withLock { values in
             guard stamp >= values.stamps[option] ?? stamp,
@@ -72,7 +73,8 @@ final class LiveOptions: Sendable {
 
 /// The record of a changed option. Its value is a JSON string.
 extension SharedOption {
-    /// No table has a name that begins with `_`.
+    /// The key of the option's record. It can't collide with a table's name, which never begins
+    /// with `_`.
     var storedName: [UInt8] { Array("_\(rawValue)".utf8) }
 
     static func stored(

@@ -22,7 +22,7 @@ import Synchronization
     let listens = Atomic<Bool>(true)
     /// Connections within `--max-connections`. Refused ones are counted by their shards.
     let connections = Atomic<Int>(0)
-    /// The part of the memory for clients that holds bodies which are still arriving.
+    /// The client memory that is used by request bodies which are still arriving.
     let bodyBytes = Atomic<Int>(0)
     let clientMemory: ClientMemory
     /// Whether the operator was warned of an untrusted proxy.
@@ -31,7 +31,7 @@ import Synchronization
     let shardsAtMemoryLimit = Atomic<Int>(0)
     /// Which changes of keys are published on channels (`notify-keyspace-events`).
     let keyEvents = Atomic<UInt32>(0)
-    /// Clients of the Redis protocol that wait for an element.
+    /// Redis clients that are blocked in a command such as BLPOP.
     let blockedClients = Atomic<Int>(0)
     /// Clients that use CLIENT TRACKING.
     let trackers = Atomic<Int>(0)

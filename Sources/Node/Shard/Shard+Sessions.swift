@@ -29,7 +29,8 @@ extension Shard {
                 makeRunnable(line)
                 break
             }
-            // The reply may come from another shard, and earlier replies may wait for the disk.
+            // Check both the output and the pending slots: the reply may come from another shard,
+            // and earlier replies may wait for the disk.
             if !hasReplyRoom(line) || !mail.pending.hasFreeForRequest {
                 makeRunnable(line)
                 break

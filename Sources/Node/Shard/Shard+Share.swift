@@ -6,7 +6,8 @@ import Machine
 /// that may take long. For cheap requests it is read only once in `clockedRequests`: then reading
 /// it costs a hundredth of the time that they take.
 extension Shard {
-    /// The longest share. The request that is being served at its end is finished.
+    /// The longest time that one connection is served in a turn. A request in progress is still
+    /// finished.
     private static var shareNs: UInt64 { 250_000 }
     /// The total time per turn for connections that have input left from the previous turn.
     private static var resumedNs: UInt64 { 1_000_000 }
@@ -15,7 +16,7 @@ extension Shard {
 
     func isShareOver() -> Bool { Clock.monotonicNs() &- turn.shareStartNs > Self.shareNs }
 
-    /// Whether the time for connections with input left is over.
+    /// Whether this turn's time for connections with leftover input is used up.
     func isTurnOver(since startNs: UInt64) -> Bool { turn.shareStartNs &- startNs > Self.resumedNs }
 
     /// Ends the connection's share if its time is over.

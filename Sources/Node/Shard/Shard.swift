@@ -14,7 +14,7 @@ import Wire
 @safe struct Shard: ~Copyable {
     let number: Int
     let settings: ShardSettings
-    /// What all shards share.
+    /// The state that all shards share.
     let state: UnsafeMutablePointer<NodeState>
     let log: Log
     /// The clock of this turn.
@@ -39,7 +39,8 @@ import Wire
 
     static let respListener: UInt32 = 1
     private var isDraining = false
-    /// Records that upkeep removes in one turn: a fraction of a millisecond.
+    /// The most records that expiry, eviction and cleanup remove in one turn: a fraction of a
+    /// millisecond.
     private static let upkeepBudget = 128
     /// How soon a shard tries again when a mailbox was too full for its answers.
     private static let backlogRetryMs: UInt64 = 1
@@ -295,9 +296,8 @@ import Wire
         }
     }
 
-    /// Sends a change to its subscribers before the writer gets a reply, if they are few: sending
-    /// takes longer than the rest of a delivery. Many subscribers would delay the replies to
-    /// everybody.
+    /// If a change has few subscribers, sends their events before the writer's reply, because the
+    /// send is the slowest part of a delivery. With many subscribers this would delay all replies.
     private mutating func letListenersGoFirst(_ count: Int) {
         if count > 0, count <= Self.listenersFirstMax { transport.dirty.bringForward(count) }
     }

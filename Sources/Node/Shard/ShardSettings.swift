@@ -50,13 +50,13 @@ import Wire
     static let greedyPart: Int32 = 4
     /// Extra body bytes allowed for the JSON around the largest value.
     static let bodyBytesBeyondValue = 64 * 1024
-    /// A peer that receives nothing of a block for this long is gone or hostile.
+    /// A peer that accepts no bytes of a pending send for this long is gone or hostile.
     static let sendStallMs: UInt64 = 30_000
     /// How long a request for a stream waits for the node to finish loading.
     static let loadingWaitMs: UInt64 = 600_000
     /// How long a peer may take to read our last reply and close (RFC 9112 9.6).
     static let lingerMs: UInt64 = 2_000
-    /// How many bytes are read and discarded meanwhile.
+    /// The most bytes that are read and discarded while a connection lingers.
     static let lingerBytesMax: UInt32 = 1 << 20
     private static let bodyBytesPerSecondMin = 1024
     /// If fewer bytes of a body than this arrive within `bodyTimeoutMs`, the client is a
@@ -68,7 +68,7 @@ import Wire
     static let refusalsOfNodeMax = 128
     /// When a connection has more unprocessed input than this, further bytes stay in the kernel.
     static let inputPauseBytes = 32 * 1024
-    /// Unprocessed input may take the size of the pool divided by this.
+    /// Unprocessed input may use at most 1/`inputShare` of the block pool.
     static let inputShare = 4
     /// Blocks of replies queued for one connection before its next request waits: 256 KiB.
     static let outputBlocksMax: UInt32 = 16
@@ -82,13 +82,13 @@ import Wire
     static let streamBlocksMax: UInt32 = 4
     /// The most that all short output and split input of a shard may take.
     static let blockPoolBytesMax = 64 << 20
-    /// The client memory divided by this is reserved for the block pools of all shards. So short
+    /// 1/`poolsPart` of the client memory is reserved for the block pools of all shards. So short
     /// replies are possible even when the rest is used up.
     static let poolsPart = 4
-    /// Pending requests of a connection whose replies are not counted as client memory in advance.
+    /// This many pending replies per connection are not charged to client memory in advance.
     static let uncountedAnswers: UInt32 = 8
-    /// Bytes of long text that a turn makes from records. Further requests for long text wait for
-    /// the next turn.
+    /// The most bytes of long replies that one turn renders from records. Further requests for long
+    /// values wait for the next turn.
     static let longBytesPerTurn = 1 << 20
     /// Bytes of replies that a turn compresses: about a millisecond's work. The last piece may exceed this.
     static let compressedBytesPerTurn = 128 * 1024
@@ -100,8 +100,8 @@ import Wire
     static let roomWaitMs: UInt64 = 5_000
     /// How often a waiting read checks for memory.
     static let roomRetryMs: UInt64 = 10
-    /// The least room for a reply. Every head fits together with a short body, so a reply checks
-    /// for room only once.
+    /// The free space that every reply starts with. Any head fits together with a short body, so a
+    /// reply checks for space only once.
     static let replyRoomBytes = 2048
     /// Output longer than this is sent at once. Shorter output waits for replies from other shards,
     /// so that they can be sent together.

@@ -250,7 +250,8 @@ public enum Node {
         }
     }
 
-    /// The last part of a drain, in which requests are finished. Streams end in the time before it.
+    /// The longest final phase of a drain, in which requests are finished. Streams are ended before
+    /// it.
     private static let finishingMsMax: UInt64 = 10_000
 
     /// Waits while the shards end their streams. Another signal ends the wait.

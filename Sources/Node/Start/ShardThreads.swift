@@ -11,7 +11,7 @@ import Synchronization
     let choice: IOProbe.Choice
     let slotCount: Int
     let healthBody: UnsafeRawBufferPointer
-    /// Only the shard that accepts connections has it. For the others it is -1.
+    /// The listening socket. It is -1 on all shards but the one that accepts connections.
     let listenerFD: Int32
     let respListenerFD: Int32
     let log: Log

@@ -1,8 +1,8 @@
 import Keyspace
 import Machine
 
-/// Limits how many of something each user may add, where all users share one supply that only a
-/// restart refills: numbers of tables and of content types. The admin has no limit.
+/// Limits how many table numbers or content type numbers each user may take. All users share one
+/// supply, which only a restart refills. The admin has no limit.
 final class Allowance: Sendable {
     private let countMax: Int
     private let counts = Guarded<[UInt32: Int]>([:])

@@ -16,7 +16,7 @@ import Keyspace
         let bytes: UnsafeMutableRawBufferPointer
     }
 
-    /// Writes up to this position may be revealed: they are as safe as the node promises.
+    /// Writes up to this position may be revealed: they have the durability that the node promises.
     private(set) var safe: CommitPosition = 0
     /// The disk has confirmed writes up to this position, and every record up to this stamp.
     private(set) var synced: CommitPosition = 0
@@ -40,7 +40,8 @@ import Keyspace
         (waitsForDisk || outcome.needsSync) && outcome.position > synced
     }
 
-    /// The same for a reply that shows a record's current value.
+    /// Whether a reply that shows this record's current value must wait beyond the end of this
+    /// turn.
     @inline(__always)
     func mustDelay(_ record: Record) -> Bool { waitsForDisk && record.stamp > syncedStamp }
 

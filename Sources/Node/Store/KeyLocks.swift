@@ -5,7 +5,7 @@ import Wire
 /// The locked keys of this shard, and the requests that wait for them. Locks are taken by
 /// transactions, and by commands that run over several turns. See docs/transactions.md.
 @safe struct KeyLocks: ~Copyable {
-    /// What a lock covers, or a request needs: some keys, or the whole shard.
+    /// The scope of a lock or of a request: some keys, or the whole shard.
     struct Claim {
         var keys: KeyHashes
         var isAll: Bool
@@ -114,7 +114,7 @@ import Wire
         return claim.keys.all.allSatisfy { keys[$0 | 1]?.first == number }
     }
 
-    /// Adds the next requests in the queues of `claim` to the candidates.
+    /// Adds the requests that are next in line for these keys, or for the shard, to `candidates`.
     private mutating func addCandidates(_ claim: Claim) {
         guard !queue.isEmpty else { return }
         if claim.isAll {
@@ -167,7 +167,7 @@ import Wire
 
         init(_ first: Int) { self.first = first }
 
-        /// A claim may name a key more than once.
+        /// A request may name the same key more than once.
         mutating func append(_ number: Int) {
             if number != others.last ?? first { others.append(number) }
         }

@@ -1,7 +1,7 @@
 import Keyspace
 import Wire
 
-/// Which records of one table a client may read or change right now. `Keyspace/Access.swift`
+/// Tells which records of one table a client may read or change right now. `Keyspace/Access.swift`
 /// decides; this type supplies the table's rules and the credential's topics. It is valid for one
 /// turn at most, because it points into the shard's memory and rules can change.
 @safe struct Access {
@@ -40,13 +40,13 @@ import Wire
         reach.covers(recordOf: owner, for: asker, isNamed: unsafe isNamed(key))
     }
 
-    /// Whether the asker may learn if there is a record under this key.
+    /// Whether the client may learn if there is a record under this key.
     @inline(__always)
     func admits(_ key: UnsafeRawBufferPointer) -> Bool {
         reach.admits(isNamed: unsafe isNamed(key))
     }
 
-    /// Whether the asker may list the keys with this prefix, and subscribe to them. `covers` then
+    /// Whether the client may list the keys with this prefix, and subscribe to them. `covers` then
     /// filters the individual records.
     func admits(prefix: UnsafeRawBufferPointer) -> Bool {
         reach.admits(
@@ -122,7 +122,7 @@ extension Shard {
             && store.registry.allowance.take(for: asker)
     }
 
-    /// Why a write got no table.
+    /// The error for a write whose table could not be created.
     @inline(never)
     mutating func tableRefusal(_ asker: Asker) -> Outcome {
         let rules = store.registry.inherited

@@ -68,7 +68,8 @@ extension Shard {
 
     /// Hides all records of a table by logging a mark. False: there is no room for the mark.
     private mutating func clearByMark(_ table: TableNumber) -> Bool {
-        // A mark names no space: after a crash it would clear the shared table of that name.
+        // A mark does not name the table's space. For a private table, recovery would clear the
+        // shared table of the same name.
         guard store.tables[table].space == .shared, let name = unsafe store.tables.name(table)
         else { return false }
         let shards = unsafe state.pointee.shardCount

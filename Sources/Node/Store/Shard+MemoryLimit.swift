@@ -30,9 +30,9 @@ extension Shard {
         }
     }
 
-    /// Ends the report of the limit when the refused write would find room, and a sixteenth of the
-    /// limit is free besides. So a node that stays near its limit does not log this again and
-    /// again.
+    /// Clears the "memory limit reached" state when the refused write would fit and a further
+    /// sixteenth of the limit is free. So a node that stays near its limit does not log this again
+    /// and again.
     mutating func noteMemoryRoom() {
         guard figures.tally.memoryLimitReached != 0 else { return }
         let reserve = unsafe settings.memoryBytesMax / state.pointee.shardCount / 16

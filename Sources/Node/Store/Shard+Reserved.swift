@@ -3,10 +3,10 @@ import Keyspace
 import Machine
 import Wire
 
-/// Writes the node's own records. Like a user's record, each goes to the shard of its key.
+/// Writes the node's internal records. Like a user's record, each goes to the shard of its key.
 extension Shard {
-    /// Writes a record of the node's own. The answer goes to a new slot among the pending replies,
-    /// which `note` marks with its purpose. False: there is no room for the request.
+    /// Writes an internal record. The answer goes to a new pending-reply slot, whose recipient
+    /// `note` sets. False: there is no room for the request.
     mutating func store(
         _ key: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer, in table: TableNumber,
         onlyNew: Bool, ttlMs: Int64 = 0, _ note: (UnsafeMutablePointer<PendingReply>) -> Void
@@ -40,7 +40,7 @@ extension Shard {
         }
     }
 
-    /// Writes a record of the node's own. The answer goes to `ticket`.
+    /// Writes an internal record. The answer goes to `ticket`.
     mutating func store(
         _ key: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer, in table: TableNumber,
         onlyNew: Bool, onlyOld: Bool = false, ttlMs: Int64 = 0, ticket: UInt64
@@ -62,7 +62,7 @@ extension Shard {
 }
 
 extension Shard {
-    /// Deletes a record of the node's own. The answer goes to `ticket`.
+    /// Deletes an internal record. The answer goes to `ticket`.
     mutating func remove(
         _ key: UnsafeRawBufferPointer, from table: TableNumber, ticket: UInt64
     ) -> Bool {

@@ -27,7 +27,7 @@ extension Shard {
         if consistency(of: table) == .strong { syncBeforeRevealing() }
     }
 
-    /// The shard behaves as with `--fsync always` until its present writes are on the disk.
+    /// Makes the shard behave as with `--fsync always` until its writes so far are on the disk.
     mutating func syncBeforeRevealing() {
         guard !isInCluster, let keeper = unsafe store.keeper else { return }
         store.commitPoint.waitForDisk(until: store.keyspace.position)

@@ -166,7 +166,8 @@ extension Shard {
         let resp = unsafe resp
         unsafe resp.pointee.decided.append(transaction)
         guard store.hasStrongTables else { return }
-        // The parts on other shards are synced, but they count only with the end record.
+        // The parts on other shards are synced, but recovery applies them only if the end record is
+        // on disk, too.
         for entry in unsafe transaction.pointee.queue.entries { syncIfStrong(entry.context.table) }
     }
 

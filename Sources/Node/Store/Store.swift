@@ -19,7 +19,8 @@ import Machine
     var hasStrongTables = false
     let owners: OwnerNumbers
     let contentTypes: ContentTypes
-    /// Tables to which clients subscribed in this turn and that hold no record yet.
+    /// Tables without records that clients subscribed to in this turn. Their numbers stay reserved
+    /// until `releaseHeldTables`.
     var heldTables: [TableNumber] = []
     /// Records in users' private spaces. Public metrics do not count them.
     var ownSpaceKeys = 0

@@ -40,12 +40,12 @@ import Synchronization
         }
     }
 
-    /// A copy that has missed more changes than this is compared as a whole.
+    /// A shard's copy that has missed more changes than this is compared table by table.
     fileprivate static let changesMax = 4096
     /// The most awaited tables. Each takes a few hundred bytes.
     static let awaitedMax = 16_384
 
-    /// New tables per user. They take about 8 MB.
+    /// Limits the new tables per user. One user's tables take about 8 MB at most.
     let allowance = Allowance(countMax: 16_384)
 
     private let known: Guarded<Known>
@@ -125,7 +125,7 @@ import Synchronization
                 let info = known.tables[number]
                 if info.space == .shared { known.tables[number].rules = info.own.over(rules) }
             }
-            // Every copy now misses a forgotten change, so it is compared as a whole.
+            // Dropping the list of changes forces every shard to compare its whole copy.
             known.forgotten += known.changes.count + 1
             known.changes = []
             settings.store(known.forgotten, ordering: .releasing)

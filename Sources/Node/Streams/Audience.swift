@@ -12,7 +12,8 @@ import Wire
     static let topicsMax = 256
     /// The most parts of frames that all streams of a shard hold at a time.
     static let piecesMax = 1 << 20
-    /// The kernel doubles this value, and charges the buffered bytes to the node.
+    /// The `SO_SNDBUF` of a stream's socket. The kernel doubles this value, and charges the
+    /// buffered bytes to the node.
     static let sendBufferBytes: Int32 = 32 * 1024
 
     var topics: TopicIndex
@@ -59,7 +60,7 @@ import Wire
         return streamSerial
     }
 
-    /// 24 bits, never 0.
+    /// The serial number of the next catch-up request: 24 bits, never 0.
     mutating func nextAskSerial() -> UInt32 {
         askSerial = askSerial >= 0xFF_FFFF ? 1 : askSerial + 1
         return askSerial

@@ -22,18 +22,17 @@ import Wire
     var references: UInt32 = 1
     var sizeClass: UInt8
     var kind = Change.Kind.updated
-    /// The shard it came from.
+    /// The shard that published the event.
     var from: UInt16 = 0
     var keyCount: UInt16 = 0
     var table: TableNumber = 0
     var owner = RecordOwner.anonymous
-    /// How many earlier events of its key were left out, because this one came before they were
-    /// sent.
+    /// How many earlier, unsent events of the same key were conflated into this one.
     var skipped: UInt32 = 0
     var seq: UInt64 = 0
     var hash: UInt64 = 0
     var atNs: UInt64 = 0
-    /// When it was added to the queue.
+    /// When the event was added to the queue.
     var queuedMs: UInt64 = 0
     var chunkStart: UInt32 = 0
     var textStart: UInt32 = 0
@@ -43,7 +42,8 @@ import Wire
     var byteCount: Int
     /// The same event as a WebSocket message, made when it is first needed.
     var message: UnsafeMutablePointer<Frame>? = nil
-    /// A reference to the `SharedBytes` that are sent instead of bytes behind this head.
+    /// A reference to `SharedBytes`. If set, they are sent instead of the bytes that follow this
+    /// head.
     var outside: UnsafeMutableRawPointer? = nil
 }
 
@@ -53,7 +53,7 @@ import Wire
     var start: UInt32
     var end: UInt32
     let frame: UnsafeMutablePointer<Frame>
-    /// The next piece belongs to the same message: nothing may be sent between the two.
+    /// The next `Piece` belongs to the same message, so nothing may be sent between the two.
     var joinsNext = false
 }
 
@@ -69,7 +69,8 @@ import Wire
 
     private var free: InlineArray<10, UnsafeMutableRawPointer?> = unsafe .init(repeating: nil)
     private var freeCounts: InlineArray<10, Int> = .init(repeating: 0)
-    /// The smallest count since the last check: this many free frames were not needed since then.
+    /// The lowest number of free frames per size class since the last check. That many were not
+    /// needed.
     private var fewest: InlineArray<10, Int> = .init(repeating: 0)
     /// One bit for each size class whose free frames exceed `warmBytesMax`.
     private var warmClasses: UInt16 = 0
@@ -82,7 +83,7 @@ import Wire
         unsafe (UnsafeMutableRawPointer(frame) + headBytes).assumingMemoryBound(to: UInt8.self)
     }
 
-    /// The bytes that the pieces of a frame refer to.
+    /// The start of the bytes that a stream sends from this frame.
     @unsafe static func sentBytes(_ frame: UnsafeMutablePointer<Frame>) -> UnsafePointer<UInt8> {
         guard let outside = unsafe frame.pointee.outside else {
             return unsafe UnsafePointer(bytes(frame))
@@ -91,7 +92,7 @@ import Wire
             .assumingMemoryBound(to: UInt8.self)
     }
 
-    /// A frame whose bytes are elsewhere.
+    /// Makes a frame that refers to shared bytes instead of containing them.
     mutating func make(of bytes: SharedBytes) -> UnsafeMutablePointer<Frame> {
         let frame = unsafe make(0)
         unsafe frame.pointee.outside = unsafe bytes.retained

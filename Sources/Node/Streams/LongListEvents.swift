@@ -22,13 +22,14 @@ struct LongListEvents {
     /// lists take at most a fifth of the shard's time.
     private static let pausePerWork: UInt64 = 4
     private static let pauseNsMax: UInt64 = 200_000_000
-    /// The queue may have as many empty places as it has events, and this many more.
+    /// The queue may have as many empty entries as it has events, plus this many.
     private static let emptyPlacesMax = 64
 
-    /// In the order of their first change; nil if the event was written out of turn.
+    /// The pending events, in the order of their first change. An entry is nil if its event was
+    /// written early.
     private(set) var queue: [Late?] = []
     private var first = 0
-    /// Places in `queue`, by the hash of table and key.
+    /// Indexes into `queue`, by the hash of table and key.
     private var places: [UInt64: Int] = [:]
     /// No event is written before this time.
     private(set) var dueNs: UInt64 = 0
@@ -53,7 +54,7 @@ struct LongListEvents {
         return true
     }
 
-    /// Takes the changes of a key whose event is written now.
+    /// Removes and returns the pending changes of a key, because its event is written now.
     mutating func take(_ hash: UInt64, _ key: UnsafeRawBufferPointer) -> Late? {
         guard let place = places[hash], let late = queue[place],
             unsafe late.key.elementsEqual(key)

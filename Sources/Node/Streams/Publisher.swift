@@ -4,7 +4,8 @@ import Wire
 
 /// This shard's own changes on their way to subscribers, on this shard or another.
 @safe struct Publisher: ~Copyable {
-    /// The answer to a subscription's request. It is delivered after all changes up to `seq`.
+    /// The answer to a subscription's catch-up request. It is delivered after all changes up to
+    /// `seq`.
     @safe struct Answer {
         let target: Int
         let seq: UInt64
@@ -27,8 +28,8 @@ import Wire
     /// How many topics are forgotten in one turn.
     private static let forgottenPerTurn = 1024
 
-    /// There are subscribers, or some may come back: changes are counted, and recorded if they are
-    /// wanted.
+    /// Whether there are subscribers, or some may reconnect. If so, changes are numbered, and those
+    /// of subscribed topics are recorded.
     var hasListeners = false
     var recent = RecentChanges()
     var late = LongListEvents()
@@ -81,7 +82,7 @@ import Wire
         var isRefused = false
         /// The changes that the client missed are no longer kept.
         var isForgotten = false
-        /// The answer is about one stale key.
+        /// The page answers a request for one stale key, whose events the subscriber has missed.
         var isOfKey = false
         var entryCount: UInt32 = 0
         var lastKeyCount: UInt32 = 0

@@ -2,15 +2,15 @@ import Keyspace
 import Machine
 import Wire
 
-/// Brings a subscription up to date: requests what it lacks from the shards of its topic, and
+/// Brings a subscription up to date: requests the missing data from the shards of its topic, and
 /// handles their answers.
 ///
 /// A subscription is *live* when it receives changes as they happen. Before that it waits for an
-/// answer. The answer has a place in the order of those changes, so nothing is missed or delivered
-/// twice. The subscriptions of a slow client stop being live, and become live again in the same
-/// way: when its socket has drained, the newest state of its stale keys is requested.
+/// answer. The answer is ordered among those changes, so nothing is missed or delivered twice. The
+/// subscriptions of a slow client stop being live, and become live again in the same way: when its
+/// socket has drained, the newest state of its stale keys is requested.
 extension Shard {
-    /// The most requests of one stream in flight: their answers have to fit its buffer.
+    /// The most catch-up requests in flight for one stream. Their answers have to fit its buffer.
     private static let askedMax: UInt16 = 8
 
     // MARK: Requesting
@@ -143,7 +143,7 @@ extension Shard {
 
     // MARK: Receiving
 
-    /// Handles an answer when its turn among the events has come.
+    /// Handles a catch-up answer when it reaches the front of the event queue.
     mutating func applyCatchUpPage(_ memory: UnsafeMutableRawPointer) {
         let head = unsafe memory.load(as: EventPage.Head.self)
         guard Int(head.connection) < transport.slotCount,
@@ -216,8 +216,8 @@ extension Shard {
         if isCurrent, unsafe !stream.pointee.flags.contains(.isCurrent) {
             unsafe recordPosition(stream, head.from, head.seq)
             unsafe stream.pointee.flags.insert(.isCurrent)
-            // Some clients deliver an id without data as an empty message. So it is sent only to
-            // clients that would not receive the present state if they came back without an id.
+            // Some clients deliver an id without data as an empty message. So a bare id is sent
+            // only if the client needs it to resume, or if it ends the previous message.
             let isAwaited = unsafe !stream.pointee.flags.isDisjoint(with: [
                 .skipsInitial, .isUnended,
             ])

@@ -13,9 +13,9 @@ extension Shard {
     /// every turn made more completions than the next one can take, requests would wait longer and
     /// longer.
     private static let deliveriesPerTurn = 128
-    /// The same while completions are waiting.
+    /// The limit instead of `deliveriesPerTurn` while completions are waiting.
     private static let deliveriesWhenBehind = 32
-    /// How many deliveries one page of an answer counts for.
+    /// In the turn's budget, one catch-up page counts as this many deliveries.
     private static let pageDeliveries = 8
     /// When the first event in the queue has waited this long, events of the same key are
     /// conflated.
@@ -25,7 +25,7 @@ extension Shard {
 
     // MARK: Receiving
 
-    /// A change of this shard.
+    /// Queues a change of this shard for its subscribers.
     mutating func fanOut(_ change: RecentChanges.Look) {
         let frame = unsafe streams.audience.frames.make(key: change.key, text: change.text)
         let entry = change.entry
@@ -40,7 +40,7 @@ extension Shard {
         unsafe enqueue(frame)
     }
 
-    /// A change of another shard.
+    /// Queues a change of another shard for this shard's subscribers.
     mutating func receiveEvent(_ message: UnsafeRawBufferPointer, from shard: Int) {
         let head = unsafe message.load(as: Message.Event.self)
         let start = MemoryLayout<Message.Event>.size
@@ -87,7 +87,7 @@ extension Shard {
         unsafe streams.audience.current != nil || streams.audience.queue.count > 0
     }
 
-    /// Delivers what the queue contains, as much as one turn allows.
+    /// Delivers queued events, as many as one turn allows.
     mutating func fanOut() {
         var budget = transport.driver.isBehind ? Self.deliveriesWhenBehind : Self.deliveriesPerTurn
         while budget > 0 {
@@ -126,7 +126,8 @@ extension Shard {
 
     private mutating func continueFanOut(of frame: UnsafeMutablePointer<Frame>, _ budget: inout Int)
     {
-        // Many subscribers take several turns, and the rule may change in between.
+        // Delivery to many subscribers takes several turns, and the table's read rule may change in
+        // between.
         let everybody = unsafe reading(frame.pointee.table, .nobody)
         streams.audience.currentIsForAll = unsafe everybody.covers(
             FramePool.key(frame), of: frame.pointee.owner)
@@ -254,7 +255,8 @@ extension Shard {
         let from = unsafe Int(frame.pointee.from)
         if catchUp.parts[from].state == .live { return true }
         guard catchUp.missing == .records, !catchUp.parts[from].after.isEmpty else { return false }
-        // Records behind this key are still to be listed, in the state that they will have then.
+        // Keys after this one are not listed yet. The listing will show their newest state, so they
+        // need no event.
         return unsafe catchUp.parts[from].after.withUnsafeBytes { after in
             unsafe !after.lexicographicallyPrecedes(key)
         }
@@ -279,7 +281,8 @@ extension Shard {
             while place >= 0 {
                 defer { place -= 1 }
                 guard case .event(let frame) = streams.audience.queue[place] else {
-                    // An answer has its place between events, so no event may move past it.
+                    // A catch-up answer is ordered among the events, so no event is conflated
+                    // across it.
                     if case .removed = streams.audience.queue[place] { continue }
                     unsafe latest.update(repeating: -1)
                     continue
@@ -297,7 +300,8 @@ extension Shard {
                 unsafe streams.audience.frames.release(frame)
             }
         }
-        // The remaining events were examined. The next pass is due after the same time.
+        // All queued events were examined. Restart the clock, so that the next pass is
+        // `conflateAfterMs` away.
         if case .event(let first) = streams.audience.queue[0] {
             unsafe first.pointee.queuedMs = turn.nowMs
         }

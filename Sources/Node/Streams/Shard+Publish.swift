@@ -4,12 +4,12 @@ import Wire
 
 /// Publishes changes of this shard's keyspace to every shard that has subscribers.
 ///
-/// A change is rendered as text when it happens, and published in order once it is safe. Answers to
-/// subscribers have their place in the same order: one that shows the state after change 17 is sent
-/// after that change and before the next. So a subscriber takes every change that follows the answer,
-/// ignores those before it, and compares nothing.
+/// A change is rendered as text when it happens, and published in order once it is committed.
+/// Catch-up answers follow the same order: an answer that shows the state after change 17 is sent
+/// after that change and before the next. So a subscriber takes every change that follows the
+/// answer, ignores those before it, and compares nothing.
 extension Shard {
-    /// The most time of one turn for events of long lists.
+    /// The most time per turn for writing events of long lists.
     private static let lateWorkNs: UInt64 = 1_000_000
 
     /// Renders a change as text, if it has subscribers.
@@ -78,8 +78,8 @@ extension Shard {
         streams.publisher.late.pause(from: nowNs, after: nowNs &- startNs)
     }
 
-    /// Writes the events that an answer to a subscription already includes, so that they come
-    /// before it.
+    /// Writes the pending list events of a topic now. A catch-up answer already includes their
+    /// changes, so they must come before it.
     private mutating func writeLateEvents(of topic: Topic) {
         guard !streams.publisher.late.isEmpty else { return }
         for hash in streams.publisher.late.covered(by: topic) {
@@ -91,13 +91,14 @@ extension Shard {
         unsafe late.key.withUnsafeBytes { bytes in
             let interest = unsafe streams.publisher.interest.interest(
                 in: late.table, late.hash, bytes)
-            // A record that is gone has an event of its own.
+            // If the record is gone, its removal has produced a separate event.
             guard interest.isWanted,
                 let record = unsafe store.keyspace.get(
                     Key(late.table, bytes, hash: late.hash), at: turn.wallMs)
             else { return }
             guard interest.hasListeners else {
-                // A client that comes back gets the present list, which costs nothing until then.
+                // Nobody is subscribed now, so the event is not rendered. A client that reconnects
+                // gets the current list instead.
                 let seq = streams.publisher.recent.passOver()
                 return unsafe streams.publisher.interest.passOver(late.table, late.hash, bytes, seq)
             }
@@ -125,7 +126,8 @@ extension Shard {
         var answered = 0
         while true {
             let change = streams.publisher.recent.look(&cursor)
-            // Changes that were only counted are delivered with the one before them.
+            // Changes that were numbered but not recorded count as delivered with the change before
+            // them.
             streams.publisher.deliveredSeq =
                 change.map { $0.entry.seq - 1 } ?? streams.publisher.recent.lastSeq
             while answered < streams.publisher.answers.count,
@@ -147,8 +149,8 @@ extension Shard {
         streams.publisher.deliveredCursor = cursor
         if answered > 0 { streams.publisher.answers.removeFirst(answered) }
         streams.publisher.recent.trim(told: streams.publisher.deliveredSeq)
-        // Dropping a large change drops everything before it as well, which may include this
-        // cursor's place.
+        // Dropping a large change drops everything before it as well, which may include the change
+        // at this cursor.
         if !streams.publisher.recent.holds(streams.publisher.deliveredCursor) {
             streams.publisher.deliveredCursor = streams.publisher.recent.start
         }
@@ -193,7 +195,7 @@ extension Shard {
         unsafe withUnsafeBytes(of: message) { unsafe postCopy($0, to: answer.target) }
     }
 
-    /// False: there is no room, or other messages already wait for it.
+    /// Sends a change to another shard. False: its mailbox is full, or has a backlog.
     private mutating func post(_ change: RecentChanges.Look, to target: Int) -> Bool {
         let isInline = unsafe change.text.count <= Message.inlineBytesMax
         let headCount = MemoryLayout<Message.Event>.size
@@ -305,7 +307,8 @@ extension Shard {
                 rebasing: message[middle..<middle + Int(head.afterCount)]), from: shard)
     }
 
-    /// Answers a subscription's request. The answer has a place in the order of changes.
+    /// Answers a subscription's catch-up request. The answer is delivered in order with the
+    /// changes.
     mutating func answer(
         _ ask: Message.Ask, _ bytes: UnsafeRawBufferPointer, after: UnsafeRawBufferPointer,
         from shard: Int
@@ -342,7 +345,7 @@ extension Shard {
             page.drop()
             return unsafe withMessage(ask, bytes, after) { unsafe $0.waitForRoom($1, from: shard) }
         }
-        // The answer about a stale key names the key, even if there is nothing to say about it.
+        // The answer about a stale key names the key, even if the page has no entry for it.
         if ask.isOfKey { unsafe last = unsafe bytes }
         let memory = unsafe page.finish(after: last, countedIn: state)
         // The request may have waited for memory until after the last subscriber had left.
@@ -353,14 +356,14 @@ extension Shard {
                 position: isAllSynced ? 0 : store.keyspace.position, memory: memory))
     }
 
-    /// Whether everything that can be read now is as safe as the node promises.
+    /// Whether every change of this shard is synced to disk.
     private var isAllSynced: Bool {
         mutating get {
             store.keyspace.clock.last <= store.commitPoint.syncedStamp
         }
     }
 
-    /// This function and those below return false if there is no memory for the entry now.
+    /// Adds the record of a single-key topic to the page. False: there is no memory for it now.
     private mutating func addRecord(
         _ topic: Topic, _ ask: Message.Ask, _ page: inout EventPage
     ) -> Bool {
@@ -377,7 +380,7 @@ extension Shard {
         }
         let access = reading(topic.table, ask.asker)
         guard access.covers(record) else {
-            // If the asker may see other users' records, a hidden record without an owner looks
+            // If the client may see other users' records, a hidden record without an owner looks
             // absent.
             page.head.isRefused = !access.reach.contains(.others)
             return true
@@ -411,7 +414,8 @@ extension Shard {
         return true
     }
 
-    /// Adds a page of the records with a prefix. Returns the key at which the page ends.
+    /// Adds a page of the records with a prefix. Returns the key at which the page ends; nil if
+    /// there is no memory now.
     private mutating func addRecords(
         _ topic: Topic, _ ask: Message.Ask, after: UnsafeRawBufferPointer, _ page: inout EventPage
     ) -> UnsafeRawBufferPointer? {
@@ -434,7 +438,8 @@ extension Shard {
         return unsafe scan.last?.key ?? after
     }
 
-    /// Adds the changes of a topic that a client has missed.
+    /// Adds the changes of a topic that a client has missed. False: there is no memory for them
+    /// now.
     private mutating func addMissed(
         _ topic: Topic, _ ask: Message.Ask, _ page: inout EventPage
     ) -> Bool {

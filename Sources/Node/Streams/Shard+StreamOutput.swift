@@ -14,12 +14,13 @@ extension Shard {
     private static let gatheredBytesMax = 16 * 1024
     /// The most bytes of a long frame in one send, so that a slow client's progress is visible.
     private static let sendBytesMax: UInt32 = 64 * 1024
-    /// Longer data is shared even by streams whose ids differ.
+    /// Event data up to this size may be copied for each stream. Longer data is shared, even by
+    /// streams whose event ids differ.
     private static let copiedDataMax = 8 * 1024
     private static let chunkRoom = 10
 
-    /// Whether a stream may hold `count` more bytes. One that holds nothing may hold any event,
-    /// however long, unless the memory for clients is used up.
+    /// Whether a stream may buffer `count` more bytes. An empty stream may buffer an event of any
+    /// length, unless client memory is used up.
     mutating func canHold(_ stream: UnsafeMutablePointer<Stream>, _ count: Int) -> Bool {
         let memory = unsafe state.pointee.clientMemory.hasRoom(0)
         if unsafe stream.pointee.heldBytes == 0 { return memory || count <= Self.copiedDataMax }
@@ -85,7 +86,7 @@ extension Shard {
                 unsafe writer.write(data)
             }
         }
-        // The id is the stream's own, the data is shared.
+        // The id line is written for this stream alone. The data is shared with other streams.
         send(
             number, capacity: idRoom() + EventStream.laggedBytesMax, chunkBeyond: data.count
         ) { shard, writer in
@@ -96,8 +97,8 @@ extension Shard {
         unsafe add(frame, frame.pointee.dataStart, frame.pointee.dataEnd + tail, to: number)
     }
 
-    /// Sends bytes to one stream only, as one chunk if its reply has chunks. `chunkBeyond` counts
-    /// data that follows in the same chunk and contains the chunk's end.
+    /// Sends bytes to one stream only, as one HTTP chunk if its reply is chunked. `chunkBeyond` is
+    /// the length of further data in the same chunk. That data must bring the chunk's end.
     mutating func send(
         _ number: UInt32, capacity: Int, chunkBeyond: Int = 0,
         _ write: (inout Shard, inout ByteWriter) -> Void
@@ -144,7 +145,7 @@ extension Shard {
         }
     }
 
-    /// Sends a long event to one stream: the id is its own, the data is shared.
+    /// Sends a long event to one stream. The id is written for this stream; the data is shared.
     mutating func send(_ number: UInt32, _ event: SharedBytes, withID: Bool) {
         let frame = unsafe streams.audience.frames.make(of: event)
         let count = event.count
@@ -187,8 +188,8 @@ extension Shard {
         }
     }
 
-    /// Sends an event's JSON without the end of the message, because the stream's id may still
-    /// follow. The id ends the message, or else whatever is sent next.
+    /// Sends an event's JSON but leaves the SSE message open, because the stream's id may still
+    /// follow. The next output ends the message.
     mutating func send(unended text: UnsafeRawBufferPointer, _ number: UInt32) {
         let stream = unsafe streams.audience.streams.place(number)
         if unsafe stream.pointee.format == .webSocket {
@@ -293,7 +294,7 @@ extension Shard {
         unsafe streams.audience.frames.release(message)
     }
 
-    /// The same for a long text, which is sent from shared memory.
+    /// Sends a long event as a text message, from shared memory.
     private mutating func sendMessage(
         _ number: UInt32, _ frame: UnsafeMutablePointer<Frame>, _ json: Range<Int>, withID: Bool
     ) {
@@ -376,7 +377,7 @@ extension Shard {
         }
     }
 
-    /// Sends the first piece. True: it is sent already.
+    /// Sends the first queued part of a frame. True: the send completed at once.
     private mutating func sendPiece(_ line: Line, _ number: UInt32) -> Bool {
         let stream = unsafe streams.audience.streams.place(number)
         gatherPieces(number)
@@ -396,7 +397,7 @@ extension Shard {
         return false
     }
 
-    /// Removes the bytes of the first piece that were sent.
+    /// Removes the sent bytes from the first queued part.
     private mutating func pieceSent(_ line: Line, _ number: UInt32) {
         let stream = unsafe streams.audience.streams.place(number)
         let count = line.sendCount
@@ -455,7 +456,7 @@ extension Shard {
                 UnsafeRawBufferPointer(start: start, count: Int(piece.end - piece.start)))
             unsafe dropPiece(stream)
         }
-        // `dropPiece` has just freed places, so there is one to take.
+        // `dropPiece` has just freed slots, so this cannot fail.
         let piece = unsafe streams.audience.pieces.take(
             Piece(
                 next: stream.pointee.firstPiece, start: 0, end: UInt32(total), frame: frame,
@@ -466,7 +467,7 @@ extension Shard {
         }
     }
 
-    /// The driver has sent what it was given.
+    /// Called when the driver has completed a send of the stream.
     mutating func streamSent(_ line: Line, _ number: UInt32) {
         if unsafe streams.audience.streams.place(number).pointee.flags.contains(.sendingPiece) {
             pieceSent(line, number)
@@ -482,7 +483,7 @@ extension Shard {
         unsafe stream.pointee.heldBytes = 0
     }
 
-    /// Everything has been sent.
+    /// Called when all output of the stream has been sent.
     private mutating func streamDrained(_ line: Line, _ number: UInt32) {
         let stream = unsafe streams.audience.streams.place(number)
         if unsafe stream.pointee.flags.contains(.ended) { return finishStream(line) }

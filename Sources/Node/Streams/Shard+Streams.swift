@@ -8,10 +8,11 @@ extension Shard {
     /// The reconnect delay that the node sends to clients, and its jitter.
     private static let retryMs: UInt64 = 2_000
     private static let retrySpreadMs: UInt64 = 500
-    /// The same if there is no room.
+    /// The reconnect delay and jitter when the node has no room for the stream.
     private static let retryFullMs: UInt64 = 1_000
     private static let retryFullSpreadMs: UInt64 = 9_000
-    /// The same if the node shuts down. Another node, or this one after a restart, is there soon.
+    /// The reconnect delay and jitter at shutdown. They are short, because another node, or this
+    /// one after a restart, is available soon.
     private static let retryByeMs: UInt64 = 200
     private static let retryByeSpreadMs: UInt64 = 1_800
 
@@ -22,7 +23,7 @@ extension Shard {
         let bytes: [UInt8]
     }
 
-    /// Who subscribes, and how.
+    /// The credential and options of a subscribing client.
     struct Listener {
         var credential = Credential()
         var needsToken = false
@@ -33,7 +34,8 @@ extension Shard {
         var lastID: EventID.Parsed? = nil
         /// The client sent a last id that is not valid.
         var hasForeignID = false
-        /// The network whose share of the shard's subscriptions it uses: see `IPAddress.network`.
+        /// The client's network, whose share of the shard's subscriptions is charged: see
+        /// `IPAddress.network`.
         var network: UInt64 = 0
     }
 
@@ -184,7 +186,7 @@ extension Shard {
         }
     }
 
-    /// Tells a topic's shards that this one has one subscription more, or one less.
+    /// Notifies a topic's shards that this shard has gained or lost a subscription.
     private mutating func informOwners(_ topic: Topic, begins: Bool, isLast: Bool) {
         if topic.isKey {
             let owner = unsafe shard(of: topic.bytes, in: topic.table)
@@ -290,7 +292,7 @@ extension Shard {
         if isFramed { HTTPChunkWriter.tail(into: &writer) }
     }
 
-    /// Begins the reply once it is known for all keys that the client may read them.
+    /// Sends the reply's head once the read access to all keys is confirmed.
     mutating func sendHeadIfChecked(_ number: UInt32) {
         let stream = unsafe streams.audience.streams.place(number)
         guard unsafe stream.pointee.flags.contains(.headWaits) else { return }

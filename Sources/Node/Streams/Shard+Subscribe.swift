@@ -15,7 +15,7 @@ extension Shard {
         }
     }
 
-    /// What the query of a stream asks for.
+    /// The parsed query of a subscribe request.
     private struct StreamQuery {
         var topics: [(table: [UInt8], isKey: Bool, bytes: [UInt8])] = []
         var accessToken: [UInt8]? = nil
@@ -176,8 +176,9 @@ extension Shard {
 
     // MARK: Access
 
-    /// The topics with the numbers of their tables, and who subscribes. The topics are nil if no
-    /// more tables can be awaited. `isOwn`: they are keys in the asker's own space.
+    /// Checks access, and returns the topics with their table numbers, and the subscriber. The
+    /// topics are nil if the client subscribes to too many tables that do not exist yet. `isOwn`:
+    /// the topics are in the user's private space.
     private mutating func admit(
         _ line: Line, _ request: borrowing Request, _ query: StreamQuery, from network: UInt64,
         isOwn: Bool

@@ -15,7 +15,7 @@ import Machine
 
     struct Flags: OptionSet, BitwiseCopyable {
         let rawValue: UInt16
-        /// The send in flight belongs to the first piece.
+        /// The send in flight covers the first queued part (`Piece`).
         static let sendingPiece = Flags(rawValue: 1 << 0)
         /// No more events are sent. The connection ends once all output is sent.
         static let ended = Flags(rawValue: 1 << 1)
@@ -30,12 +30,12 @@ import Machine
         static let crossOrigin = Flags(rawValue: 1 << 6)
         /// The last message has no end yet, because its id may still follow.
         static let isUnended = Flags(rawValue: 1 << 9)
-        /// A part of the first piece has been sent, so the rest must follow directly.
+        /// The first queued part is partly sent, so its rest must follow directly.
         static let midPiece = Flags(rawValue: 1 << 8)
         /// The client was asked to renew its token.
         static let isExpiring = Flags(rawValue: 1 << 10)
-        /// It has received everything that existed when it subscribed. Events from now on carry an
-        /// id.
+        /// The stream has received all records that existed when it subscribed. Events from now on
+        /// carry an id.
         static let isCurrent = Flags(rawValue: 1 << 7)
     }
 
@@ -53,26 +53,26 @@ import Machine
     var lastSubscription = Slab<Stream>.none
     var firstPiece = Slab<Stream>.none
     var lastPiece = Slab<Stream>.none
-    /// Bytes of all pieces.
+    /// Bytes that are queued for sending.
     var heldBytes: UInt32 = 0
     /// Subscriptions that are not live: they wait for an answer, or still have to send a request.
     var pending: UInt16 = 0
-    /// Requests in flight.
+    /// Catch-up requests in flight.
     var asked: UInt16 = 0
     var skipped: UInt32 = 0
     /// When the next heartbeat is due.
     var beatMs: UInt64 = 0
-    /// The network whose share of the subscriptions it uses.
+    /// The client's network, whose share of the subscriptions is charged.
     let network: UInt64
-    /// The last change of its one shard that it has received.
+    /// The last change that the stream has received, if all its topics are on one shard.
     var seq: UInt64 = 0
-    /// The same for each shard, if its topics are on several.
+    /// The last change received from each shard, if the topics are on several.
     var positions: UnsafeMutablePointer<UInt64>? = nil
 }
 
 /// The meaning of a subscription's `state`: whether it is live, and what it requests.
 struct SubscriptionState {
-    /// What is requested from the topic's shards.
+    /// The data that the subscription requests from the topic's shards.
     enum Missing: UInt8 {
         /// The present records, marked as initial.
         case records
@@ -100,7 +100,7 @@ struct SubscriptionState {
     /// stream.
     var isChecked: Bool { rawValue & 3 == 3 }
     var missing: Missing { Missing(rawValue: UInt8(rawValue >> 4 & 3)) ?? .records }
-    /// Distinguishes the answer that it waits for from earlier ones.
+    /// The serial of the pending request. It distinguishes the expected answer from earlier ones.
     var serial: UInt32 { rawValue >> 8 }
 
     func asked(_ serial: UInt32) -> SubscriptionState {
@@ -141,7 +141,7 @@ final class CatchUp {
         parts = Array(repeating: Part(), count: shards)
     }
 
-    /// Requests in flight.
+    /// Catch-up requests in flight.
     var askedCount: UInt16 {
         if missing == .stale { return UInt16(stale.values.count { $0 != 0 }) }
         return UInt16(parts.count { $0.state == .asked })

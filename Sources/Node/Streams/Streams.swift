@@ -1,6 +1,6 @@
 import Keyspace
 
-/// Live updates: what this shard's records publish, and the listeners on this shard's connections.
+/// Live updates: the changes that this shard publishes, and the subscribers on its connections.
 struct Streams: ~Copyable {
     var publisher: Publisher
     var audience: Audience

@@ -9,7 +9,7 @@ import TLS
 /// step then. So the main thread checks the files every few seconds, and on SIGHUP. New connections
 /// get the new certificate; open ones keep the old. An unusable file is logged and ignored.
 final class Certificates: Sendable {
-    /// How often the files are looked at.
+    /// How often the certificate files are checked for changes.
     static let checkMs: UInt64 = 10_000
     /// How often the ticket key is replaced. A ticket is valid for at most two such periods.
     private static let ticketKeyS: Int64 = 12 * 3600
@@ -30,7 +30,7 @@ final class Certificates: Sendable {
     private let log: Log
     private let state: Guarded<State>
 
-    /// What a new connection uses.
+    /// The TLS context for new connections.
     var context: TLSContext { state.withLock { $0.context } }
 
     /// nil: no certificate was given.

@@ -65,7 +65,7 @@ enum EntityTag {
         ByteWriter.decimalDigits(of: version) + bytesMax - 20
     }
 
-    /// What a tag refers to.
+    /// The parsed meaning of a tag.
     enum Named: Equatable, Sendable, BitwiseCopyable {
         /// A complete tag of this node.
         case exactly(UInt64, Stamp)

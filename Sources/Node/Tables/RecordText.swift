@@ -16,7 +16,7 @@ enum RecordText {
     private static let encoding: StaticString = ",\"encoding\":\"base64\""
     private static let null: StaticString = "null"
 
-    /// The size of what every record has: four names and the closing brace.
+    /// The size of the fixed text of every record: four member names and the closing brace.
     private static var frameCount: Int {
         valueName.utf8CodeUnitCount + versionName.utf8CodeUnitCount
             + timestampName.utf8CodeUnitCount + ownerName.utf8CodeUnitCount + 1

@@ -69,7 +69,7 @@ extension Shard {
         if !isWaiting { unsafe refuse(line, listing, .serviceUnavailable, .tooBusy) }
     }
 
-    /// Ends a listing of which nothing is sent yet.
+    /// Ends a listing with an error, before any of its reply was sent.
     private mutating func refuse(
         _ line: Line, _ listing: UnsafeMutablePointer<Listing>, _ status: HTTPStatus,
         _ sentence: ErrorText
@@ -104,7 +104,7 @@ extension Shard {
         // output yet.
         let isMessage = unsafe listing.pointee.question != nil
         if unsafe listing.pointee.stage == .begun {
-            // Others may have taken the room while a page was on its way.
+            // Other replies may have filled the output while a page was in flight.
             guard isMessage || hasReplyRoom(line) else { return makeRunnable(line) }
             guard unsafe answerBegins(line, listing) else { return }
         }
@@ -159,7 +159,8 @@ extension Shard {
                         after: after, withRecords: listing.pointee.withRecords,
                         asker: listing.pointee.credential.asker)
                     guard var next = made else {
-                        // The page arrives as from another shard, once there is memory for it.
+                        // Once there is memory, the page is delivered like a page from another
+                        // shard.
                         unsafe waitForPage(line, listing, after: after)
                         isComplete = false
                         break
@@ -273,7 +274,7 @@ extension Shard {
         unsafe listing.pointee.coded = CodedReply(coding)
     }
 
-    /// Sends what has been gathered of a compressed list.
+    /// Sends the text that was collected for a compressed list.
     private mutating func sendCoded(
         _ line: Line, _ listing: UnsafeMutablePointer<Listing>, _ reply: CodedReply,
         endsReply: Bool

@@ -38,7 +38,7 @@ import Wire
     /// The text for each key in flight, in order.
     var window: [LongText] = []
     var answer = LongText()
-    /// What is counted in `ClientMemory`: the body, and the reply's own text.
+    /// The bytes counted in `ClientMemory`: the body, and the reply's own text.
     var heldBytes: Int
 }
 
@@ -266,7 +266,7 @@ extension Shard {
         return true
     }
 
-    /// What comes before a record in the reply to a read; nothing for a store.
+    /// The `"key":` that precedes a record in the reply to a read. Empty for a store.
     private mutating func text(
         _ keysRequest: UnsafeMutablePointer<ManyKeysRequest>, _ key: UnsafeRawBufferPointer
     ) -> [UInt8] {
@@ -307,11 +307,11 @@ extension Shard {
         case (.store, .created): unsafe keysRequest.pointee.stored += 1
         case (.store, .serviceUnavailable)
         where unsafe !keysRequest.pointee.isChecking && needsAgreement(keysRequest.pointee.work):
-            // Other keys of the request may be stored.
+            // The write is unconfirmed, but other keys of the request may have been stored.
             unsafe keysRequest.pointee.refusal = (status, ErrorText(Self.unconfirmed).body)
         default:
             // After the check, each key is stored on its own. A refusal is reported only if nothing
-            // was stored at all.
+            // was stored so far.
             if unsafe keysRequest.pointee.isChecking || keysRequest.pointee.kind == .read
                 || keysRequest.pointee.stored == 0
             {

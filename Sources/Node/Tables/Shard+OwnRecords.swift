@@ -15,7 +15,8 @@ extension Shard {
         Space(rawValue: user.low == 0 ? ~0 : user.low)
     }
 
-    /// The number of the asker's own table, which is made if it is missing. nil: the node has too many.
+    /// The number of the user's private table, which is made if it is missing. nil: the node has
+    /// too many.
     mutating func ownTable(of user: Identifier) -> TableNumber? {
         let space = Self.space(of: user)
         let name = unsafe UnsafeRawBufferPointer(
@@ -110,7 +111,7 @@ extension Shard {
         return nil
     }
 
-    /// Turns the outcome for a record into what `/v1/kv` answers.
+    /// Converts the outcome for a record to the reply format of `/v1/kv`.
     mutating func showValue(_ outcome: inout Outcome, of work: TableWork) {
         switch (work.kind, outcome.status) {
         case (.get, .ok):
@@ -145,7 +146,7 @@ extension Shard {
     mutating func routeOwnKeys(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        // Only the plain spelling of the path is counted against the rate.
+        // The rate limiter recognises only a literal `/v1/`, so a percent-encoded one is refused.
         guard request.path.begins(with: "/v1/") else {
             return replyError(line, shape, .notFound, "There is nothing at this path: try /v1/kv")
         }

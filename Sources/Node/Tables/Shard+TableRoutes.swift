@@ -13,7 +13,7 @@ extension Shard {
         listTable(line, request, shape, table, withRecords: withRecords)
     }
 
-    /// `isOwn`: the table is the asker's own space, which is there even if it is empty.
+    /// `isOwn`: the table is the user's private space, which exists even if it is empty.
     mutating func listTable(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ table: TableNumber?,
         withRecords: Bool, isOwn: Bool = false

@@ -43,7 +43,7 @@ extension Shard {
             return replyOutcome(
                 line, shape, work.kind == .put ? tableRefusal(work.asker) : .keyNotFound)
         }
-        // Plain reads are not counted one by one, so they can't be used together with rate limits.
+        // The fast path does not count requests, so it is off when `--rate` applies to all of them.
         if !accounts.rates.countsAll {
             unsafe http.plainTable.remember(request.rawPath, key: path.key, table)
         }
@@ -285,8 +285,8 @@ extension Shard {
         return nil
     }
 
-    /// Nil for a malformed field, also where there is no record: a condition that can't be read lets no write
-    /// pass.
+    /// Whether a condition field matches the record. Nil if the field is malformed, even if there
+    /// is no record: a malformed condition must not let a write pass.
     private static func matches(
         _ field: UnsafeRawBufferPointer, _ record: Record?, allowsWeak: Bool
     ) -> Bool? {

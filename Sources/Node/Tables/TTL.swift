@@ -6,7 +6,7 @@ import Wire
 /// Units come in order, the largest first, each at most once. Anything else is refused and never
 /// treated as 'no expiry': a record that should expire must not stay.
 enum TTL {
-    /// A hundred years, which is far from where sums overflow.
+    /// A hundred years: small enough that adding it to a timestamp cannot overflow.
     static let millisecondsMax: Int64 = 36_525 * 86_400_000
 
     /// Milliseconds. Nil if the text is not a duration, or if it is zero or more than

@@ -182,7 +182,7 @@ struct TablePath {
         return unsafe TablePath(kind: .none)
     }
 
-    /// Behind `/v1/kv/` everything is the key: nothing can follow it, so its slashes need no escapes.
+    /// Parses a `/v1` path. Everything after `/v1/kv/` is the key, so its slashes need no escapes.
     private static func own(_ path: UnsafeRawBufferPointer, _ scratch: ByteWriter) -> TablePath {
         let all = unsafe path.bytes
         if all.equals("/v1/kv") { return unsafe TablePath(kind: .ownKeys) }

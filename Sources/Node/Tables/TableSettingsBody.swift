@@ -1,7 +1,7 @@
 import Keyspace
 import Wire
 
-/// What the admin sets for a table with `PUT /{t}`, and what `GET /{t}` shows:
+/// A table's settings, as the admin sends them with `PUT /{t}` and as `GET /{t}` shows them:
 /// `{"table":"t","read":"public","write":"owner","consistency":"eventual"}`.
 ///
 /// A missing member leaves its setting unchanged. Unknown members are refused: a misspelt one could
@@ -103,8 +103,8 @@ enum TableSettingsBody {
         writer.write("\"}")
     }
 
-    /// Writes a table's settings as they are stored; `parse` reads them. What is only inherited is not
-    /// stored, because it is not the table's own.
+    /// Writes a table's settings as they are stored; `parse` reads them. Inherited settings are
+    /// left out.
     static func writeStored(_ info: TableInfo, into writer: inout ByteWriter) {
         writer.write("{\"table\":0")
         if let read = info.own.read { writeMember(",\"read\":\"", read.word, into: &writer) }

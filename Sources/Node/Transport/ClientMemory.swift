@@ -39,9 +39,10 @@ import Synchronization
     func release(_ bytes: Int) { held.subtract(bytes, ordering: .relaxed) }
 
     /// The default of `--client-memory`: half of the memory that the records leave. The kernel's
-    /// buffers, the log and the snapshot need the other half. It is at most what the records have,
-    /// or 256 MiB if that is more, so that a node with a small `--max-memory` stays small. It is at
-    /// least enough for a few of the longest values.
+    /// buffers, the log and the snapshot need the other half.
+    ///
+    /// The upper limit is the memory for records, or 256 MiB if that is more. So a node with a
+    /// small `--max-memory` stays small. The lower limit is room for a few of the longest values.
     static func bytes(available: Int?, records: Int, valueBytesMax: Int) -> Int {
         let most = max(records, 256 << 20)
         let half = available.map { max(0, $0 - records) / 2 } ?? most
@@ -55,7 +56,7 @@ extension NodeState {
     /// See `ClientMemory.reserve`.
     func reserve(_ bytes: Int) -> Bool { clientMemory.reserve(bytes) }
 
-    /// Bytes that were counted are freed.
+    /// Releases bytes that were counted in `ClientMemory`.
     func release(_ bytes: Int) { clientMemory.release(bytes) }
 
     func releaseBody(_ bytes: Int) {

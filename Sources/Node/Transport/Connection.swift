@@ -32,7 +32,7 @@ internal import Wire
         case http
         case resp(UnsafeMutablePointer<RESPSession>)
         case webSocket(UnsafeMutablePointer<WebSocketSession>)
-        /// A carrier: each of its streams is a line.
+        /// An HTTP/2 connection. Each of its streams has a `Line` of its own.
         case http2(HTTP2Session)
     }
 
@@ -50,14 +50,14 @@ internal import Wire
         /// The peer has closed its sending direction.
         static let peerEnded = Flags(rawValue: 1 << 1)
         static let sendInFlight = Flags(rawValue: 1 << 2)
-        /// It is in the shard's list of connections that continue in the next turn.
+        /// The connection is in the shard's list of those that continue in the next turn.
         static let runnable = Flags(rawValue: 1 << 3)
-        /// It is in the shard's list of connections with output to send.
+        /// The connection is in the shard's list of those with output to send.
         static let dirty = Flags(rawValue: 1 << 4)
         static let receivePaused = Flags(rawValue: 1 << 5)
         /// Over `--max-connections`: its first request gets a 503.
         static let refused = Flags(rawValue: 1 << 6)
-        /// Its request for a stream waits until the node has loaded.
+        /// A request for a stream waits until the node has loaded.
         static let awaitsLoading = Flags(rawValue: 1 << 7)
         /// The streamed reply has no chunks: for HTTP/1.0 it ends when the connection closes.
         static let unframed = Flags(rawValue: 1 << 8)
@@ -66,12 +66,12 @@ internal import Wire
         /// Earlier requests wait for answers from other threads, so later replies are buffered
         /// until those arrive.
         static let defersReplies = Flags(rawValue: 1 << 9)
-        /// It is in the shard's list of connections whose short replies wait for the next ones, so
-        /// that one send is enough.
+        /// The connection is in the shard's list of those that delay short replies, to send them
+        /// together with the next ones.
         static let corked = Flags(rawValue: 1 << 11)
-        /// Its command waits for an element that is not there yet.
+        /// A Redis command is blocked, as in BLPOP.
         static let waiting = Flags(rawValue: 1 << 12)
-        /// It is in the shard's list of HTTP/2 connections that have frames to send.
+        /// The connection is in the shard's list of HTTP/2 connections with frames to send.
         static let awaitsFrames = Flags(rawValue: 1 << 13)
         /// A plain connection under `--tls-only`. Replies direct the client to TLS.
         static let needsTLS = Flags(rawValue: 1 << 14)
@@ -86,7 +86,8 @@ internal import Wire
         /// A request about many keys is in progress. Later requests wait, because they may concern
         /// the same keys.
         static let servesManyKeys = Flags(rawValue: 1 << 15)
-        /// Its next write waits until this node is the home of its cluster.
+        /// The next write waits until this node is the home (the one node of the cluster that runs
+        /// conditional writes).
         static let awaitsHome = Flags(rawValue: 1 << 24)
         /// `awaitsWrite`: the request waits for the write that its `X-Needletail-Token` names.
         /// `hasWrite`: that write has arrived.
@@ -135,7 +136,7 @@ internal import Wire
     /// The kind of reply that is being produced, and how much of it is left.
     var stream = AnswerStream.none
 
-    /// What is left of the connection's share of this turn.
+    /// The requests and bytes that the connection may still use in this turn.
     var turnRequests: Int32 = 1
     var turnBytes: Int32 = 1
     var turn: UInt32 = 0

@@ -4,8 +4,8 @@ import TLS
 
 /// The layer between a line and its socket: a TLS session or an HTTP/2 stream.
 ///
-/// The rest of the node sends, pauses and closes every line in the same way, and gets the same answers. Plain
-/// lines have no layer, and pay one test for it.
+/// The rest of the node sends, pauses and closes every line in the same way, and gets the same
+/// results. Plain lines have no layer, and pay one test for it.
 @safe struct Layer {
     enum Kind {
         case secure(TLSSession)
@@ -19,14 +19,15 @@ import TLS
 
     /// A send of encrypted bytes is in flight.
     var isSending = false
-    /// `coversSend`: the bytes in flight complete the line's send. `sendWaits`: the next ones will.
+    /// `coversSend`: the encrypted bytes in flight complete the connection's own send. `sendWaits`:
+    /// the next encrypted bytes will complete it.
     var coversSend = false
     var sendWaits = false
     /// The sending direction is shut down once all output is sent.
     var finishes = false
     /// The connection closes when everything has been sent.
     var closes = false
-    /// Received bytes of a handshake that waits for its turn.
+    /// Received handshake bytes that wait for a later turn's time budget.
     var held: [UInt8] = []
 
     init(_ kind: Kind) { self.kind = kind }
@@ -50,7 +51,7 @@ extension Transport {
     ) -> Bool {
         switch unsafe layer.pointee.kind {
         case .secure(let session):
-            // A session that has failed takes nothing, and its line is about to close.
+            // A failed TLS session accepts no bytes, and its connection is about to close.
             guard unsafe session.write(UnsafeRawBufferPointer(start: bytes, count: count)) else {
                 return true
             }

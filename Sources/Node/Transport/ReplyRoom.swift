@@ -5,7 +5,7 @@ struct ReplyRoom: ~Copyable {
     /// The turn in which `bytesMade` bytes of text were made.
     var turn: UInt32 = 0
     var bytesMade = 0
-    /// The last refusal of memory for which this shard has tried to make room.
+    /// The time of the last refused allocation for which this shard has tried to free memory.
     var servedMs: UInt64 = 0
     var waiters: [Shard.RoomWaiter] = []
     /// When the waiting requests are tried again.

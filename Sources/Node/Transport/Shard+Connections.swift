@@ -61,7 +61,7 @@ extension Shard {
             return nil
         }
         transport.openCount += 1
-        // The slot may still be in a list because of its last connection.
+        // The slot may still be in a queue from its previous connection, so those flags are kept.
         let listed = line.flags.intersection([.runnable, .dirty, .corked, .awaitsFrames])
         line.open(listed)
         line.state = .open
@@ -149,7 +149,7 @@ extension Shard {
         }
     }
 
-    /// Whether the client waits for the node. Its request may then take any time.
+    /// Whether the client waits for a reply from the node. The connection does not time out then.
     mutating func awaitsAnswer(_ line: Line) -> Bool {
         return line.firstBlock == Connection.noBlock
             && line.firstPending != PendingReplies.none
@@ -206,7 +206,7 @@ extension Shard {
         }
         guard result == 0 else { return close(line) }
         line.flags.insert(.peerEnded)
-        // The client is blocked on an element, but is no longer there to receive it.
+        // The client is blocked in a command such as BLPOP, but can no longer receive the result.
         if line.flags.contains(.waiting) { return close(line) }
         settle(line)
     }
@@ -229,7 +229,7 @@ extension Shard {
         guard line.state == .open || line.state == .lingering
         else { return }
         line.state = .closing
-        // The rest of its input is not served.
+        // The connection's remaining input is not served.
         line.flags.insert(.closeAfterReply)
         transport.timers.cancel(line.number)
         transport.close(line)

@@ -44,8 +44,8 @@ extension Shard {
         }
     }
 
-    /// Whether replies are ready and nothing else is in progress. Then `settle` has nothing to decide
-    /// before they are sent, and it is called again when they are.
+    /// Whether the connection only has replies to send. Then `settle` can be skipped now: it is
+    /// called again once they are sent.
     @inline(__always)
     private mutating func isOnlySending(_ line: Line) -> Bool {
         guard line.firstBlock != Connection.noBlock,
@@ -110,9 +110,10 @@ extension Shard {
         line.input.end = input.end &+ UInt32(truncatingIfNeeded: count)
     }
 
-    /// Input may take only a part of the pool. The rest is for replies: otherwise many
-    /// half-received requests would block all replies. Beyond that part, a connection gets memory
-    /// of its own, if the node may hold more for clients. False: it may not.
+    /// Makes room for `count` more bytes of input. False: client memory is used up.
+    ///
+    /// Input may take only a part of the block pool. Otherwise many half-received requests would
+    /// block all replies. Beyond that part, a connection gets a separate allocation.
     private mutating func makeRoom(_ line: Line, for count: Int) -> Bool {
         if unsafe line.input.base == nil, count <= BlockPool.blockBytes,
             let block = takeInputBlock()

@@ -8,7 +8,7 @@ import Wire
 @safe struct LongLink: BitwiseCopyable {
     /// A reference to `SharedBytes`.
     let bytes: UnsafeMutableRawPointer
-    /// How many blocks it counts as, in the output of its connection.
+    /// How many blocks this part counts as in its connection's output.
     let weight: UInt32
     /// The elements that are still to be sent; see `ElementsText`.
     var elements = ElementsText()
@@ -22,7 +22,7 @@ import Wire
 /// `sharedText` made from the record. Memory is reserved before the reply begins, so a reply that
 /// has begun can be completed.
 extension Shard {
-    /// The most parts of this kind in the output of one shard.
+    /// The most long parts in the output of one shard.
     static var longLinksMax: Int { 1 << 18 }
     /// The most bytes of a long part in one send, so that a slow client's progress is visible.
     private static var sendBytesMax: UInt32 { 64 * 1024 }
@@ -151,7 +151,8 @@ extension Shard {
         return unsafe !(long.pointee.coded?.isAtEnd ?? long.pointee.elements.isAtEnd)
     }
 
-    /// Gives back a link of either kind. Returns how many blocks it counted as.
+    /// Releases a link of the output chain: a block or a long part. Returns how many blocks it
+    /// counted as.
     @inline(__always)
     mutating func drop(_ number: UInt32) -> UInt32 {
         guard Int(number) >= transport.pool.capacity else {
@@ -173,8 +174,8 @@ extension Shard {
 
     // MARK: Texts of records
 
-    /// Whether this turn has made enough long text. Requests that can wait for more text do so, so
-    /// that the turn stays short for everybody else.
+    /// Whether this turn has used up its budget for rendering long values. Requests that can wait
+    /// are then postponed, so that the turn stays short for other clients.
     private mutating func hasMadeEnoughText() -> Bool {
         if transport.room.turn != turn.number {
             transport.room.turn = turn.number
@@ -185,9 +186,9 @@ extension Shard {
         return true
     }
 
-    /// The text of a long record: the bytes that are being sent to other clients, or new ones. Nil:
-    /// the node may not hold that much more for clients, or this turn has made enough text and the
-    /// caller can wait.
+    /// The text of a long record: the copy that is being sent to other clients, or a new one. Nil:
+    /// client memory is used up, or `mayWait` is set and this turn's budget for long text is used
+    /// up.
     mutating func sharedText(
         _ form: SharedTexts.Form, _ record: Record, of table: TableNumber, count: Int,
         isNeeded: Bool = false,

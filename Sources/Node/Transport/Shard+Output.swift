@@ -96,10 +96,11 @@ extension Shard {
         transport.dirty.append(line.number)
     }
 
-    /// Copies bytes to the output, into as many blocks as necessary. If they are many, they get
-    /// memory of their own. False: there is none, and the reply can't be completed.
+    /// Copies bytes to the output, into as many blocks as necessary. Long output gets a separate
+    /// allocation. False: there is no memory, and the reply can't be completed.
     ///
-    /// `isNeeded`: memory was already asked for before the reply began.
+    /// `isNeeded`: allocate even beyond the limit, because memory was checked before the reply
+    /// began.
     mutating func append(
         _ line: Line, _ bytes: UnsafeRawBufferPointer, isNeeded: Bool = false
     ) -> Bool {
@@ -128,7 +129,7 @@ extension Shard {
     /// Sends what this turn has produced for each connection, after the commit point.
     mutating func flushDirty() {
         let isDue = uncork()
-        // Output that is produced while flushing waits for the next round, with everybody else's.
+        // Output that is produced during this flush waits for the next one.
         var turns = transport.dirty.count
         while turns > 0, let index = transport.dirty.popFirst() {
             turns -= 1
@@ -143,10 +144,11 @@ extension Shard {
         }
     }
 
-    /// Starts the next send, unless one is in flight. When everything is sent, the next piece of a
-    /// stream or the next replies follow in the next turn: a client that reads everything at once
-    /// must not keep the shard from the others. For the same reason a long reply is sent in shares:
-    /// a megabyte into each of a thousand sockets would be a turn of seconds.
+    /// Starts the next send, unless one is in flight.
+    ///
+    /// When everything is sent, further output follows only in the next turn, so that a fast reader
+    /// can't starve other clients. For the same reason a long reply is sent in slices: writing a
+    /// megabyte to each of a thousand sockets would make a turn last seconds.
     mutating func flush(_ line: Line) {
         if case .events(let number) = line.stream {
             return flushStream(line, number)
@@ -167,7 +169,7 @@ extension Shard {
         }
     }
 
-    /// Sends the first block. True: it is sent already. False: the send is in flight.
+    /// Sends the first block. True: the send completed at once. False: it is in flight.
     mutating func sendBlock(_ line: Line) -> Bool {
         let block = line.firstBlock
         let hasLeft: Bool
@@ -263,9 +265,8 @@ extension Shard {
 
     // MARK: Short replies that wait for the next ones
 
-    /// Some replies of a pipeline come from other shards, a moment later. If only a little is ready
-    /// before them, it waits for them, so that one send is enough. It waits a millisecond or two at
-    /// most.
+    /// Whether to delay a short output because later replies of the pipeline are still on other
+    /// shards. Then one send carries them all. The delay is a millisecond or two at most.
     private mutating func mayWaitForOthers(_ line: Line) -> Bool {
         guard line.flags.contains(.defersReplies),
             !line.flags.contains(.sendInFlight),

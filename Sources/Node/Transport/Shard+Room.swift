@@ -3,7 +3,7 @@ import Machine
 import Synchronization
 import Wire
 
-/// What happens when the memory for clients is used up.
+/// Handles the exhaustion of client memory.
 ///
 /// A read of a long value waits a few seconds and is then refused with 503. A stream waits for its
 /// first record without a limit. Meanwhile connections with long replies that have stopped reading
@@ -93,8 +93,9 @@ extension Shard {
         }
     }
 
-    /// Counts memory for bytes that have arrived. They can't wait for room, so short ones may exceed the
-    /// bound by a sixteenth. Else clients that read nothing would cost the others their connections.
+    /// Reserves client memory for received bytes. They can't wait, so short input may exceed the
+    /// limit by a sixteenth. Otherwise clients that never read would make other clients lose their
+    /// connections.
     mutating func reserveInput(_ bytes: Int) -> Bool {
         if reserve(bytes) { return true }
         let excess = unsafe state.pointee.clientMemory.bytesMax / 16
@@ -119,8 +120,8 @@ extension Shard {
         return false
     }
 
-    /// Whether a shard has refused memory and this one has not made room since. That may be long ago: on a
-    /// busy machine a shard gets its turn late.
+    /// Whether any shard has refused an allocation since this shard last freed memory. The refusal
+    /// may be old, because on a busy machine a shard is scheduled late.
     var roomIsWanted: Bool {
         unsafe state.pointee.clientMemory.wantedMs.load(ordering: .relaxed)
             > transport.room.servedMs
@@ -136,7 +137,7 @@ extension Shard {
         if !transport.room.texts.isEmpty { transport.room.texts.dropUnused(nowMs: turn.nowMs) }
         let wantsBlocks = transport.pool.isExhausted
         var worst: UInt32? = nil
-        // A connection that took nothing for a second is stuck; others are merely slow.
+        // A connection that has accepted no bytes for a second is stuck; others are merely slow.
         var earliest = turn.nowMs + ShardSettings.sendStallMs - 1_000
         for number in transport.lineNumbers {
             let line = transport.line(number)
@@ -161,7 +162,7 @@ extension Shard {
         close(line)
     }
 
-    /// Whether a connection's output is more than what every connection may have.
+    /// Whether a connection buffers more output than the small amount that is always allowed.
     private mutating func hasLongOutput(_ line: Line) -> Bool {
         if case .events(let number) = line.stream {
             let held = unsafe streams.audience.streams.place(number).pointee.heldBytes

@@ -10,7 +10,8 @@ import TLS
 extension Shard {
     /// Time for handshakes in one turn. The first one is always carried out.
     private static let handshakeNsMax: UInt64 = 1_000_000
-    /// More than any handshake sends before it gets an answer.
+    /// The most input buffered for a postponed handshake. No client sends this much before it gets
+    /// an answer.
     private static let heldBytesMax = 64 * 1024
 
     /// The first byte of a connection announces TLS. False: this node has no certificate, or no memory.
@@ -48,7 +49,7 @@ extension Shard {
             unsafe layer.pointee.held += bytes
             let held = unsafe layer.pointee.held
             guard held.count > Self.heldBytesMax else { return }
-            // This much input is a long request behind the end of the handshake. It cannot wait.
+            // So much input means that a long request follows the handshake. Decrypt it now.
             unsafe layer.pointee.held = []
             unsafe held.withUnsafeBytes { unsafe decrypt(line, layer, session, $0) }
             if line.state == .open, session.phase == .handshake { close(line) }
@@ -107,7 +108,7 @@ extension Shard {
         }
     }
 
-    /// The driver has sent what a layer gave it.
+    /// Called when the driver has completed a send of encrypted bytes.
     mutating func completeSecureSend(
         _ line: Line, _ layer: UnsafeMutablePointer<Layer>, result: Int32
     ) {

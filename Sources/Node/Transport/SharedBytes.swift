@@ -36,7 +36,7 @@ import Wire
         unsafe self.state = unsafe state
     }
 
-    /// Nil: the node may not hold that much more for clients.
+    /// Makes the bytes and counts them in `ClientMemory`. Nil: client memory is used up.
     static func make(
         _ count: Int, _ form: Form = .bytes, countedIn state: UnsafeMutablePointer<NodeState>,
         _ write: (inout ByteWriter) -> Void
@@ -74,7 +74,7 @@ import Wire
 
     init(countedIn state: UnsafeMutablePointer<NodeState>) { unsafe self.state = unsafe state }
 
-    /// False: the node may not hold that much more for clients.
+    /// Reserves more bytes. False: client memory is used up.
     func grow(by bytes: Int, isNeeded: Bool = false) -> Bool {
         if unsafe !state.pointee.reserve(bytes) {
             guard isNeeded else { return false }
@@ -122,7 +122,7 @@ struct LongPart {
 /// Text with long values in it, by reference: a reply that consists of several records.
 struct LongText {
     struct Part {
-        /// Its place in the text.
+        /// The offset in `text` at which the part is inserted.
         var at: Int
         let part: LongPart
     }

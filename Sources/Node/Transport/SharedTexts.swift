@@ -26,7 +26,7 @@ import Keyspace
         let stamp: UInt64
     }
 
-    /// Further texts are made, but not kept for others.
+    /// The most texts in the cache. Further texts are rendered, but not shared.
     private static let countMax = 256
     /// The time between two checks for texts that are not used any more.
     static let keptMs: UInt64 = 50

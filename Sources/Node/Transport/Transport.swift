@@ -17,7 +17,7 @@ import Machine
     var freeCount = 0
     var untouchedSlots = 0
     var openCount = 0
-    /// Connections over `--max-connections`: they are kept until they have been refused.
+    /// Connections over `--max-connections`, which stay open until they get their error reply.
     var refusedCount = 0
 
     var pool: BlockPool
@@ -60,7 +60,7 @@ import Machine
     /// The listening sockets of the shard that accepts: the main one, and the one for RESP alone.
     let listenerFDs: UnsafeMutablePointer<Int32>
     var acceptRetryMs: UInt64? = nil
-    /// When connections that cannot send are looked at next.
+    /// When the next check for stalled connections is due.
     var stalledCheckMs: UInt64 = 0
 
     static let listenersMax = 2

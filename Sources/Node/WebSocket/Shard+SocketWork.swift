@@ -99,8 +99,8 @@ extension Shard {
         }
     }
 
-    /// With `--consistency strong`, another node may just have made a table that this one does not
-    /// know. True: the operation is answered after the next agreement.
+    /// Confirms with the cluster that a table does not exist: with `--consistency strong`, another
+    /// node may just have created it. True: this function answers the operation, now or later.
     private mutating func confirmsAbsence(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>, _ request: SocketRequest
     ) -> Bool {
@@ -178,7 +178,7 @@ extension Shard {
         settle(line)
     }
 
-    /// Says why a table is not open to the client.
+    /// Sends the error for a table that the client may not read.
     mutating func sendRefusal(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ id: UnsafeRawBufferPointer, _ table: TableNumber, _ asker: Asker
@@ -192,7 +192,7 @@ extension Shard {
 
     // MARK: Operations in flight
 
-    /// Reserves a slot for an answer from elsewhere; nil if none is free.
+    /// Reserves a pending-reply slot for an operation that is answered later. Returns its ticket.
     private mutating func ask(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ id: UnsafeRawBufferPointer
@@ -221,7 +221,7 @@ extension Shard {
         return unsafe (question, session)
     }
 
-    /// An answer has come from elsewhere.
+    /// Sends the answer of a pending operation to its client.
     mutating func questionAnswered(
         _ place: UInt32, _ status: HTTPStatus, _ body: UnsafeRawBufferPointer,
         _ long: SharedBytes?
@@ -283,7 +283,7 @@ extension Shard {
 
     private mutating func send(_ line: Line, _ id: UnsafeRawBufferPointer, _ outcome: Outcome) {
         let count = outcome.bodyCount(store.owners)
-        // What the request had decoded into the scratch memory is no longer needed.
+        // The request's decoded text is no longer needed, so the scratch memory can be reused.
         if count <= HTTPState.scratchBytes {
             var writer = unsafe ByteWriter(http.scratch, capacity: count)
             outcome.writeBody(store.owners, into: &writer)

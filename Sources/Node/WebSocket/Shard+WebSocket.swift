@@ -356,8 +356,8 @@ extension Shard {
         unsafe end(line, session, .goingAway, "The node is draining")
     }
 
-    /// Sends Close and ignores everything that arrives after it: either it is unknown where the
-    /// next frame begins, or there is no room for it.
+    /// Sends Close and ignores all further input. Used when the next frame boundary is unknown, or
+    /// when there is no memory for the input.
     mutating func fail(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ code: WebSocketCode, _ reason: StaticString

@@ -58,7 +58,7 @@ import Wire
     /// The scratch memory that `parse` needs: table, key or prefix, conditions, a cursor and its
     /// key.
     static let scratchBytesMin = 8 * 1024 + ApplicationVerifier.tokenBytesMax
-    /// The most keys on one page of `keys`, and the number of keys without a limit in the request.
+    /// The most keys on one page of `keys`, and the default if the request has no limit.
     static let limitMax = ListQuery.limitMax
     static let limitUsual = 1000
     private static let conditionBytesMax = 1024

@@ -33,7 +33,7 @@ import Wire
     /// How many bytes have arrived since then.
     var incompleteBytes = 0
 
-    /// Operations that wait for an answer from elsewhere.
+    /// Operations whose answers are pending.
     var pendingCount: UInt32 = 0
     /// The parts of a message that have arrived.
     var message: UnsafeMutablePointer<UInt8>? = nil
@@ -62,13 +62,13 @@ import Wire
 
     /// The most operations of one connection in flight on other shards; the next one waits.
     static let pendingMax: UInt32 = 256
-    /// The first piece of memory for a message in parts; it doubles from there.
+    /// The first allocation for a fragmented message. Each later one doubles it.
     static let messageBytesFirst = 4096
     /// A client has this long to answer our Close.
     static let closeMs: UInt64 = 2_000
 }
 
-/// An operation that waits for an answer from elsewhere: its connection, and the id for its answer.
+/// A pending operation on `/ws`: its connection, and the request id for its answer.
 @safe struct SocketQuestion {
     let connection: UInt32
     let session: UInt32

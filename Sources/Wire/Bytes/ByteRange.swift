@@ -23,13 +23,13 @@ public struct ByteRange: Equatable, Sendable, BitwiseCopyable {
     @inlinable public var end: UInt32 { start &+ count }
     @inlinable public var isEmpty: Bool { count == 0 }
 
-    /// The same range counted from `base` bytes earlier.
+    /// The same range, relative to an origin that is `base` bytes earlier.
     @inlinable
     public func moved(by base: UInt32) -> ByteRange { ByteRange(start: start + base, count: count) }
 }
 
 extension RawSpan {
-    /// The bytes of `range`; a range that does not fit this buffer is our own bug.
+    /// The bytes of `range`. A range outside this buffer is a bug in our code.
     @inlinable @inline(__always)
     @_lifetime(copy self)
     public func slice(_ range: ByteRange) -> RawSpan {

@@ -9,8 +9,8 @@
 #endif
 
 extension RawSpan {
-    /// One byte, unchecked at -O: the scans compare indices with their end before they load, and
-    /// the fuzz targets run them with these assertions on.
+    /// Loads one byte, without a bounds check at -O. The scans check their indices first, and the
+    /// fuzz targets run with the assertions on.
     @inlinable @inline(__always)
     func byte(_ index: Int) -> UInt8 {
         assert(index >= 0 && index < byteCount)
@@ -59,7 +59,7 @@ extension SIMD16<UInt8> {
 
     /// The first lane whose top bit is set, or 16.
     ///
-    /// SSE2's movmskb is out of Swift's reach; two words and a count of trailing zeros are close.
+    /// Swift cannot use SSE2's movmskb. Counting trailing zeros in two words is nearly as fast.
     @inline(__always)
     var firstMarked: Int {
         let words = unsafe unsafeBitCast(self & 0x80, to: SIMD2<UInt64>.self)
@@ -92,7 +92,7 @@ struct ASCIISet: Sendable, BitwiseCopyable {
         ASCIISet(low: 0x03FF_6CFA_0000_0000, high: 0x57FF_FFFF_C7FF_FFFE)
     }
 
-    /// RFC 3986 `unreserved` and `sub-delims`: what a registered name holds besides `%XX`.
+    /// RFC 3986 `unreserved` and `sub-delims`: the characters of a registered name, besides `%XX`.
     @inline(__always)
     static var registeredName: ASCIISet {
         ASCIISet(low: 0x2BFF_7FD2_0000_0000, high: 0x47FF_FFFE_87FF_FFFE)
@@ -114,7 +114,7 @@ enum ByteScan {
             let lanes = bytes.lanes(index)
             let folded = lanes | 0x20
             let letter = folded.sevenBitsReach(0x61) & ~folded.sevenBitsReach(0x7B)
-            // Folding makes CR look like a dash, so the dash is compared unfolded.
+            // Case folding turns CR into a dash, so compare the dash with the unfolded bytes.
             let other = ((~letter & lanes.sevenBitsDiffer(from: 0x2D)) | lanes).firstMarked
             index &+= other
             if other < 16 {
@@ -222,7 +222,8 @@ enum ByteScan {
         var index = start
         while index &+ 8 <= end {
             let word = bytes.word64(index)
-            // Bytes below 0x30 and above 0x39, each by the top bit of a sum that can't carry.
+            // Marks bytes below 0x30 and above 0x39 in their top bits. The sums cannot carry
+            // between bytes.
             let seven = word & 0x7F7F_7F7F_7F7F_7F7F
             let below = ~(seven &+ 0x5050_5050_5050_5050)
             let above = seven &+ 0x4646_4646_4646_4646

@@ -24,7 +24,7 @@ public struct ByteWriter: BitwiseCopyable {
     @inlinable @inline(__always)
     public func hasRoom(_ bytes: Int) -> Bool { bytes <= capacity &- used }
 
-    /// What has been written.
+    /// The bytes written so far.
     public var written: UnsafeBufferPointer<UInt8> {
         unsafe UnsafeBufferPointer(start: base, count: count)
     }
@@ -184,7 +184,7 @@ public struct ByteWriter: BitwiseCopyable {
     /// How many digits `write(decimal:)` writes.
     @inlinable
     public static func decimalDigits(of value: UInt64) -> Int {
-        // Milliseconds since 1970 until the year 2286.
+        // Fast path for timestamps: milliseconds since 1970 have 13 digits from 2001 to 2286.
         if value &- 1_000_000_000_000 < 9_000_000_000_000 { return 13 }
         if value < 10 { return 1 }
         if value < 100 { return 2 }

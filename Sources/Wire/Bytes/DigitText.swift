@@ -14,7 +14,7 @@ public enum DigitText {
         return tens | (pairs &- tens &* 10) &<< 8
     }
 
-    /// Four digits, likewise.
+    /// Like `eightDigits`, for four digits.
     @inlinable @inline(__always)
     static func fourDigits(_ value: UInt32) -> UInt32 {
         let hundreds = (value &* 5243) &>> 19
@@ -50,7 +50,7 @@ public enum DigitText {
             as: UInt64.self)
     }
 
-    /// Whether `writeTime` can write it.
+    /// Whether the time has the thirteen digits that `writeTime` requires.
     @inlinable @inline(__always)
     public static func isTime(_ milliseconds: UInt64) -> Bool {
         milliseconds &- 1_000_000_000_000 < 9_000_000_000_000

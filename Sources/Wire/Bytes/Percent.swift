@@ -1,6 +1,6 @@
 import Invariant
 
-/// Percent-encoding (RFC 3986 2.1), and the query's older habit of writing a space as `+`.
+/// Percent-encoding (RFC 3986 2.1), including `+` for a space in a query.
 public enum Percent {
     /// Decides what `+` means. In a path it is literal. In a query it is a space, as browser forms
     /// and curl's `--data-urlencode` send it.
@@ -55,8 +55,8 @@ public enum Percent {
         return ByteScan.first(of: 0x25, or: plus, in: bytes, from: 0, to: end) == end
     }
 
-    /// Writes every byte that is not a letter, a digit or one of `-._~` as `%XX`: right in any
-    /// part of a URI. Needs room for three times as many bytes as come in.
+    /// Writes every byte that is not a letter, a digit or one of `-._~` as `%XX`, which is valid in
+    /// any part of a URI. Needs room for three times the input's length.
     public static func encode(_ bytes: RawSpan, into writer: inout ByteWriter) {
         for index in 0..<bytes.byteCount {
             let byte = bytes.byte(index)

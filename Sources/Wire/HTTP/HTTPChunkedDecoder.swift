@@ -1,15 +1,15 @@
-/// What the next bytes of a chunked body turn out to be.
+/// The result of decoding the next bytes of a chunked body.
 public enum HTTPChunkedStep: Equatable, Sendable, BitwiseCopyable {
     /// All input was framing and is consumed. Decode again with the next bytes.
     case needMore
     /// This range is body data and is never empty. The input is consumed up to its end.
     case data(start: Int, count: Int)
-    /// The body is complete; what follows `consumed` bytes is the next request.
+    /// The body is complete. The next request starts after `consumed` bytes.
     case end(consumed: Int)
     case violation(HTTPViolation)
 }
 
-/// Takes the chunked coding off a request body (RFC 9112 7.1), a piece at a time.
+/// Decodes a chunked request body (RFC 9112 7.1) incrementally.
 ///
 /// A small state machine reads the framing byte by byte and never parses it twice. A chunk can be
 /// longer than any buffer, so the decoder must remember its position anyway, and consumed bytes can
@@ -42,7 +42,7 @@ public struct HTTPChunkedDecoder: Sendable, BitwiseCopyable {
     /// Bytes of the present chunk that are still to come.
     private var chunkBytes: UInt64 = 0
 
-    /// Bytes of body that all chunk sizes so far have announced.
+    /// The sum of all chunk sizes announced so far.
     public private(set) var bodyBytes: UInt64 = 0
 
     public init() {}
@@ -112,7 +112,7 @@ public struct HTTPChunkedDecoder: Sendable, BitwiseCopyable {
         phase = .size
     }
 
-    /// The size is complete: a body that gets too large is refused before it arrives.
+    /// Handles a complete chunk size. Refuses an oversized body before its data arrives.
     private mutating func announced(_ next: Phase, _ limits: HTTPLimits) {
         guard chunkBytes <= limits.bodyBytesMax, bodyBytes <= limits.bodyBytesMax - chunkBytes
         else { return fail(.bodyTooLarge) }

@@ -1,4 +1,4 @@
-/// A moment as HTTP writes it: `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110 5.6.7, IMF-fixdate).
+/// A time in HTTP's format: `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110 5.6.7, IMF-fixdate).
 ///
 /// A plain value of 29 bytes, made once a second and copied into every reply.
 public struct HTTPDate: Sendable, BitwiseCopyable {

@@ -66,7 +66,7 @@ struct HTTPFieldRules {
         } else {
             head.keepAlive = !said.contains(.close)
             head.isUpgrade = said.contains(.upgrade) && head.has(.upgrade)
-            // Without a body there is nothing to wait for.
+            // Ignore `Expect: 100-continue` if the request has no body.
             head.expectsContinue =
                 said.contains(.expectContinue) && (head.body == .chunked || length > 0)
         }

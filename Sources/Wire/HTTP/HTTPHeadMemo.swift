@@ -20,7 +20,7 @@ public struct HTTPHeadMemo: ~Copyable {
     private static let creditMax = 64
     /// A flag in `counts`: the fields need no handling (`fieldsArePlain`).
     private static let plainMark: UInt16 = 1 << 15
-    /// Without credit, only one head in this many is remembered.
+    /// While cache hits do not pay for storing, only one missed head in this many is stored.
     private static let trialEvery = 16
 
     /// Each entry holds a head, then the bytes of its section. Unused entries are not touched.
@@ -191,7 +191,7 @@ public struct HTTPHeadMemo: ~Copyable {
             }
         }
         if count < 16 {
-            // Two words that overlap.
+            // Compare the first and the last eight bytes, which overlap.
             let first = unsafe known.loadUnaligned(as: UInt64.self)
             let last = unsafe known.loadUnaligned(fromByteOffset: count &- 8, as: UInt64.self)
             return bytes.word64(place) == first && bytes.word64(place &+ count &- 8) == last
@@ -199,7 +199,7 @@ public struct HTTPHeadMemo: ~Copyable {
         var difference = SIMD16<UInt8>(repeating: 0)
         var at = 0
         while at < count {
-            // The last lanes overlap those before.
+            // The last vector overlaps the previous one.
             let from = min(at, count &- 16)
             let lanes = unsafe known.loadUnaligned(
                 fromByteOffset: from, as: SIMD16<UInt8>.self)

@@ -30,7 +30,7 @@ public enum HTTPKnownField: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     case accessControlRequestHeaders
     case userAgent
 
-    /// How many there are; a head has a slot for each.
+    /// The number of known fields. A head has a slot for each.
     public static var count: Int { 28 }
 
     @inlinable @inline(__always)

@@ -12,8 +12,8 @@ public struct HTTPLimits: Sendable, BitwiseCopyable {
     /// Bytes of a request target; a longer one is answered 414. RFC 9112 3 asks for at least 8000.
     public var targetBytesMax = 8 * 1024
 
-    /// Bytes of a body once its framing is gone; a longer one is answered 413. The default is the
-    /// largest value (8 MiB) with room for the JSON around it.
+    /// The maximum size of a body without its framing. A longer body is answered 413. The default
+    /// fits the largest value (8 MiB) and the JSON around it.
     public var bodyBytesMax: UInt64 = 8 * 1024 * 1024 + 64 * 1024
 
     /// Bytes of chunk extensions in one body. In practice they only waste a server's time, so the

@@ -88,7 +88,7 @@ public enum HTTPReplyHead {
         writer.write(decimal: value)
     }
 
-    /// Only the name and its colon: the caller writes the value.
+    /// Writes only the field's name and colon. The caller writes the value.
     @inlinable @inline(__always)
     public static func begin(_ name: StaticString, into writer: inout ByteWriter) {
         writer.write("\r\n")

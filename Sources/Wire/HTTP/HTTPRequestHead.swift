@@ -41,7 +41,7 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
     @usableFromInline var repeated: UInt32 = 0
     @usableFromInline var slots = InlineArray<28, UInt32>(repeating: 0)
 
-    /// A head that describes nothing yet, to be parsed into.
+    /// An empty head, for the parser to fill.
     public init() {}
 
     /// Copies the parsed fields of another head. This request must have the same field bytes, and
@@ -88,7 +88,7 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
             && body == .none
     }
 
-    /// The value of the field, without the blanks around it; of its first line if there are more.
+    /// The field's value, without surrounding white space. For a repeated field, the first value.
     @inlinable @inline(__always)
     public func range(_ field: HTTPKnownField) -> ByteRange? {
         guard has(field) else { return nil }
@@ -114,14 +114,13 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
 
 /// How the end of a body is found (RFC 9112 6).
 public enum HTTPBodyFraming: Equatable, Sendable, BitwiseCopyable {
-    /// The request says nothing of a body, so it has none.
+    /// The request has no framing field, so it has no body.
     case none
     case length(UInt64)
     case chunked
 }
 
-/// Walks the field lines of a head that has been parsed: for fields that are not known, and for
-/// those that were sent more than once.
+/// Iterates over the field lines of a parsed head. Use it for unknown or repeated fields.
 public struct HTTPFieldLines: Sendable, BitwiseCopyable {
     private var next: Int
     private let end: Int

@@ -1,4 +1,4 @@
-/// What the first unread bytes of a connection turn out to be.
+/// The result of parsing a request head from a connection's unread bytes.
 public enum HTTPHeadParsed: Sendable, BitwiseCopyable {
     /// Nothing is wrong so far, and the head has not ended: parse again with more bytes.
     case needMore
@@ -6,7 +6,7 @@ public enum HTTPHeadParsed: Sendable, BitwiseCopyable {
     case violation(HTTPViolation)
 }
 
-/// The same verdict where the head is filled in place.
+/// Like `HTTPHeadParsed`, for parsing into an existing head.
 public enum HTTPHeadVerdict: Equatable, Sendable, BitwiseCopyable {
     case needMore
     /// The head that was handed in now describes the request.
@@ -163,7 +163,7 @@ public enum HTTPRequestParser {
         _ head: inout HTTPRequestHead
     ) -> Step {
         guard place < end else { return .ranOut }
-        // The byte after the longest target is looked at, because it may be the space that ends it.
+        // Scan one byte past the longest target, because that byte may be the space that ends it.
         let bound = place &+ limits.targetBytesMax &+ 1
         let stop = min(end, bound)
         let step: Step

@@ -51,7 +51,7 @@ enum HTTPTargetForms {
         return .done
     }
 
-    /// `http://host/path?query`: what proxies send, and what a server has to accept.
+    /// Parses `http://host/path?query`. Proxies send this form, and a server must accept it.
     private static func absoluteForm(
         _ bytes: RawSpan, _ end: Int, _ place: inout Int, _ head: inout HTTPRequestHead
     ) -> HTTPRequestParser.Step {
@@ -67,8 +67,8 @@ enum HTTPTargetForms {
         if bytes.byte(index) == 0x2F {
             step = HTTPRequestParser.pathAndQuery(bytes, end, &index, &head)
         } else {
-            // No path means "/" (RFC 9110 4.2.3). Reading on from here finds the query or the
-            // space; the path is then borrowed from the slashes before the host.
+            // An empty path means "/" (RFC 9110 4.2.3). Parse the query, if any. The path then
+            // points to the slash before the host.
             step = HTTPRequestParser.pathAndQuery(bytes, end, &index, &head)
             head.path = ByteRange(host - 1, upTo: host)
         }

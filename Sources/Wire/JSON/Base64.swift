@@ -23,7 +23,7 @@ public enum Base64 {
         }
     }
 
-    /// Room enough to decode `count` characters, padded or not.
+    /// An upper bound on the bytes that `count` characters decode to, padded or not.
     @inlinable
     public static func decodedCountMax(_ count: Int) -> Int { count / 4 * 3 + 2 }
 

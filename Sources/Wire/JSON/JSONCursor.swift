@@ -110,7 +110,7 @@ struct JSONCursor {
             } else if byte < 0x20 {
                 return fail(.controlCharacter, at: i)
             } else {
-                // Text outside ASCII comes in runs: stay here while it lasts.
+                // Non-ASCII characters usually come in runs, so validate the whole run here.
                 repeat {
                     let length = unsafe UTF8Text.sequenceLength(base, i, end)
                     guard length > 0 else { return fail(.badUTF8, at: i) }
@@ -277,7 +277,7 @@ struct JSONCursor {
                 guard depth < depthMax else { return fail(.tooDeep, at: at) }
                 at += 1
                 skipSpace()
-                // `{` and `}`, `[` and `]` are two apart.
+                // In ASCII, each closing bracket is its opening bracket plus two.
                 if at < end, self[at] == byte &+ 2 {
                     at += 1
                 } else {

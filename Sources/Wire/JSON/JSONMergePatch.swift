@@ -131,8 +131,8 @@ public enum JSONMergePatch {
 
     // MARK: The second walk
 
-    /// Writes the target with the patch's members put in. False only if the target was changed by
-    /// someone between the two walks.
+    /// Writes the target with the patch's members merged in. Returns false only if the target
+    /// changed between the two passes.
     private static func merge(
         _ target: UnsafeRawBufferPointer, _ cursor: inout JSONCursor,
         _ patch: UnsafeRawBufferPointer, _ table: borrowing JSONPatchTable,

@@ -7,17 +7,17 @@ import Glibc
 /// hashes collide, the lookup is still a binary search over the names.
 @safe
 struct JSONPatchTable: ~Copyable {
-    /// How many members a patch may have in all, which bounds what one patch makes us allocate to
-    /// some 20 MB. Real patches have a handful.
+    /// The most members of a patch, over all levels. It limits a patch's memory to about 20 MB.
+    /// Real patches have a handful.
     static let membersMax = 131_072
 
     /// The null index. It is the parent of top-level members, and it ends a chain of siblings.
     static let none = -1
 
     struct Member {
-        /// As sent, with its quotes.
+        /// The name as sent, with its quotes.
         var name: Range<Int>
-        /// What the name decodes to, in the patch or in `decoded`.
+        /// The decoded name. It points into the patch or into `decoded`.
         var text: JSONName
         /// The value as sent. For an object, only the first byte: objects are never copied whole.
         var value: Range<Int>
@@ -31,7 +31,7 @@ struct JSONPatchTable: ~Copyable {
         /// The value offset of the target's last member with this name; 0 if none was found yet.
         var place = 0
         var kind: JSONKind
-        /// A later member of the patch has the same name, and counts instead.
+        /// A later member of the patch has the same name and overrides this one.
         var isOverridden = false
     }
 
@@ -276,7 +276,8 @@ struct JSONName {
         return hash
     }
 
-    /// Below, at or above 0 as this name comes before, equals or comes after the other.
+    /// Returns a negative number, 0 or a positive number if this name sorts before, with or after
+    /// `other`.
     func compare(_ other: JSONName) -> Int {
         let length = unsafe bytes.count
         let otherLength = unsafe other.bytes.count

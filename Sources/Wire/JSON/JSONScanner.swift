@@ -1,5 +1,5 @@
-/// Pulls the members of an object, or the elements of an array, out of a request's body as ranges
-/// of its own bytes. No tree is built: a value that is stored or passed on is never taken apart.
+/// Returns the members of an object, or the elements of an array, as ranges of a request's body. It
+/// builds no tree, so values are stored and forwarded as they were sent.
 ///
 /// Skipped text is validated too, so one walk to `.end` both checks a document and finds its parts.
 /// The nesting limit (``JSONValidator/depthMax``) applies to each value without its envelope. So a
@@ -81,7 +81,7 @@ public struct JSONMembers {
         cursor = unsafe JSONCursor(bytes)
     }
 
-    /// After `.end` or `.invalid` the answer stays the same.
+    /// After `.end` or `.invalid`, further calls return the same result.
     public mutating func next() -> Step {
         switch cursor.open(&place, 0x7B, else: .notAnObject) {
         case .over: return .end
@@ -130,7 +130,7 @@ public struct JSONElements {
         cursor = unsafe JSONCursor(bytes)
     }
 
-    /// After `.end` or `.invalid` the answer stays the same.
+    /// After `.end` or `.invalid`, further calls return the same result.
     public mutating func next() -> Step {
         switch cursor.open(&place, 0x5B, else: .notAnArray) {
         case .over: return .end
@@ -147,7 +147,7 @@ public struct JSONElements {
     }
 }
 
-/// How far a walk over an array or an object has come.
+/// The progress of an iteration over an array or an object.
 private enum Place { case start, inside, over, failed }
 
 private enum Opening { case ready, over, failed }

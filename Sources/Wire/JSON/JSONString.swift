@@ -1,8 +1,8 @@
 /// Decodes and encodes JSON strings. HTTP shows a value of UTF-8 bytes as a JSON string, RESP sees
 /// a JSON string as its raw characters, and member names are compared decoded.
 public enum JSONString {
-    /// How many bytes `raw`, a JSON string with its quotes, decodes to at most: no escape is
-    /// shorter than what it stands for.
+    /// An upper bound on the decoded size of `raw`, a quoted JSON string. Decoding never lengthens
+    /// the text.
     @inlinable
     public static func decodedCountMax(_ raw: UnsafeRawBufferPointer) -> Int {
         max(0, raw.count - 2)
@@ -135,7 +135,7 @@ public enum JSONString {
 @safe
 struct JSONStringPieces {
     private var cursor: JSONCursor
-    /// Whether the string was read to its closing quote, and that was its last byte.
+    /// Whether the closing quote was reached and is the last byte of the input.
     private(set) var isWhole = false
 
     @safe

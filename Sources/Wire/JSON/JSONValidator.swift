@@ -1,8 +1,8 @@
 /// Checks that bytes are one JSON document, strictly by RFC 8259. Stored JSON is returned to other
 /// clients byte for byte, so every parser must be able to read it.
 ///
-/// Stricter than the grammar where it leaves room: text must be UTF-8 (§8.1), a `\u` surrogate
-/// must have its other half (§8.2), a byte order mark is refused, and nesting is bounded.
+/// It is stricter than the grammar where the RFC allows that: text must be UTF-8 (§8.1), a `\u`
+/// surrogate must have its other half (§8.2), a byte order mark is refused, and nesting is bounded.
 public enum JSONValidator {
     /// The maximum nesting depth of one value. Parsers in many languages recurse, and some fail not
     /// far above this depth. Real documents stay below 20. With this limit the stack of open

@@ -8,7 +8,7 @@ public struct JetStreamAnswer: Equatable, Sendable {
     /// The configured number of replicas of the stream.
     public var replicas: Int?
 
-    /// What a stream holds.
+    /// The state of the stream's contents.
     public var state: State?
 
     public struct State: Equatable, Sendable {
@@ -68,7 +68,7 @@ public struct JetStreamAnswer: Equatable, Sendable {
             let object = unsafe UnsafeRawBufferPointer(rebasing: bytes[range])
             var members = unsafe JSONMembers(object)
             while case .member(let member) = members.next() {
-                // Subjects need no escapes.
+                // Subjects contain no JSON escapes, so removing the quotes is enough.
                 let name = unsafe object[
                     (member.name.lowerBound + 1)..<(member.name.upperBound - 1)]
                 unsafe subjects.append(String(decoding: name, as: UTF8.self))

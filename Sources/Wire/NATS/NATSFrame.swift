@@ -16,7 +16,7 @@ public enum NATSFrame: Equatable, Sendable {
 
     @frozen
     public enum Parsed: Equatable, Sendable {
-        /// The frame is not whole; it has at least this many bytes.
+        /// The frame is incomplete. Its full length is at least this many bytes.
         case needMore(Int)
         case frame(NATSFrame, byteCount: Int)
         /// The peer is not a NATS server, or it violates the protocol.
@@ -155,7 +155,7 @@ public enum NATSHeaders {
     }
 }
 
-/// Words with blanks between them.
+/// Splits a protocol line into words at white space.
 private struct NATSWords: ~Escapable {
     let bytes: RawSpan
     private var at: Int

@@ -1,4 +1,4 @@
-/// Which protocol a connection on the main port speaks, by the first bytes that came.
+/// The protocol of a connection on the main port, detected from its first bytes.
 ///
 /// Standard RESP begins with `*`. People, load balancers and `redis-benchmark` also send inline
 /// commands, such as `PING`. A line counts as an inline command if it begins with a command name
@@ -14,8 +14,8 @@ public enum FirstLine: Equatable, Sendable {
     /// RESP with inline commands.
     case inlineRESP
 
-    /// Blank lines that may come first: one before a request (RFC 9112 2.2), and what
-    /// `redis-cli --pipe` sends when it has nothing to send.
+    /// The most bytes of leading blank lines. HTTP allows one before a request (RFC 9112 2.2), and
+    /// `redis-cli --pipe` sends one if its input is empty.
     private static let blankBytesMax = 8
     /// No command has a longer name.
     private static let wordBytesMax = 15

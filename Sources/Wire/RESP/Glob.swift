@@ -17,7 +17,7 @@ public enum Glob {
         return unsafe matches(pattern, 0, text, 0, ignoringCase, &skipsLonger, 0)
     }
 
-    /// Whether a pattern has nothing special in it, so that it names one key.
+    /// Whether a pattern has no special characters, so that it matches exactly one key.
     public static func isPlain(_ pattern: UnsafeRawBufferPointer) -> Bool {
         unsafe plainCount(pattern) == pattern.count
     }

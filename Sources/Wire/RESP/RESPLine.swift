@@ -1,4 +1,4 @@
-/// A line of words with Redis' quoting, as people type it: `SET "a key" 'it''s'`.
+/// A line of words with Redis' quoting, as people type it: `SET "a key" 'it\'s'`.
 ///
 /// In double quotes, `\n \r \t \b \a \xHH` mean the same as in C, and a backslash makes any other
 /// character literal. In single quotes only `\'` is special. A closing quote must be followed by a

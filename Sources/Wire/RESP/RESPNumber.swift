@@ -2,8 +2,7 @@ import Glibc
 
 /// Numbers as Redis reads and writes them.
 public enum RESPNumber {
-    /// A whole number of 64 bits, only in the one form Redis itself would write it: no sign but a
-    /// minus, no leading zero, no space.
+    /// Parses a 64-bit integer in Redis' canonical form: no plus sign, no leading zero, no space.
     public static func integer(_ text: UnsafeRawBufferPointer) -> Int64? {
         let count = text.count
         guard count > 0, count <= 20 else { return nil }

@@ -19,9 +19,9 @@ public struct RESPRequestParser: BitwiseCopyable {
 
     /// The offset at which parsing resumes.
     private var at = 0
-    /// Arguments still to come; -1 while the array's own line is missing.
+    /// The number of arguments still to read; -1 until the array's header line has arrived.
     private var left = -1
-    /// The length of the argument that is being read; -1 while its line is missing.
+    /// The length of the current argument; -1 until its length line has arrived.
     private var bulk = -1
 
     public init() {}
@@ -118,7 +118,7 @@ public struct RESPRequestParser: BitwiseCopyable {
         case missing(isTooLong: Bool)
     }
 
-    /// Where a length's line ends: at a carriage return that has a byte after it.
+    /// Finds the end of a length line: a carriage return with at least one byte after it.
     @inline(__always)
     private static func lineEnd(_ bytes: UnsafeRawBufferPointer, from start: Int) -> LineEnd {
         var end = start

@@ -13,7 +13,7 @@ public struct RESPSkipper {
     private var state = State.mark
     /// nil until the first line has been read.
     private var wordsLeft: Int? = nil
-    /// The number that is being read; in a word, its bytes that are still to come.
+    /// The length being parsed. Inside an argument: the number of bytes left to skip.
     private var number = 0
 
     public init() {}
@@ -36,7 +36,7 @@ public struct RESPSkipper {
         return .needMore
     }
 
-    /// Takes one byte of a line such as `*3` or `$5`. False: it does not belong there.
+    /// Takes one byte of a line such as `*3` or `$5`. Returns false if the byte is invalid there.
     private mutating func takeLength(_ byte: UInt8) -> Bool {
         switch (state, byte) {
         case (.mark, UInt8(ascii: wordsLeft == nil ? "*" : "$")): state = .digits

@@ -1,5 +1,4 @@
-/// A reply as a client keeps it: for the command line, the tests and other code that looks into
-/// replies rather than passes them on.
+/// A decoded reply, for the command line, the tests and other clients that inspect replies.
 public indirect enum RESPValue: Equatable, Sendable {
     case simple([UInt8])
     case error([UInt8])

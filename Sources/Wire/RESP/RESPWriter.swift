@@ -64,7 +64,7 @@ public struct RESPWriter: ~Copyable {
         return taken
     }
 
-    /// Takes out bytes that were written too early.
+    /// Removes a range of bytes that were already written.
     public mutating func remove(from start: Int, to end: Int) {
         invariant(start <= end && end <= count, "a writer has not so many bytes")
         unsafe memmove(base + start, base + end, count - end)
@@ -189,17 +189,17 @@ public struct RESPWriter: ~Copyable {
     /// The head of a bulk string. Write exactly `size` bytes next, with `room`.
     public mutating func beginBulk(_ size: Int) { head(UInt8(ascii: "$"), Int64(size)) }
 
-    /// Room for bytes the caller fills at once.
+    /// Appends `size` bytes, which the caller must fill at once.
     @unsafe
     public mutating func room(_ size: Int) -> UnsafeMutableRawBufferPointer {
         unsafe UnsafeMutableRawBufferPointer(start: reserve(size), count: size)
     }
 
-    /// `_`, or the null of a string.
+    /// Writes a null: `_` in RESP3, a null bulk string in RESP2.
     @inline(__always)
     public mutating func null() { add(version == 3 ? "_\r\n" : "$-1\r\n") }
 
-    /// `_`, or the null of an array.
+    /// Writes a null: `_` in RESP3, a null array in RESP2.
     public mutating func nullArray() { add(version == 3 ? "_\r\n" : "*-1\r\n") }
 
     public mutating func array(_ count: Int) { head(UInt8(ascii: "*"), Int64(count)) }
@@ -248,7 +248,7 @@ public struct RESPWriter: ~Copyable {
         moveTail(from: before, to: start)
     }
 
-    /// The same for a set.
+    /// Inserts the header of a set of `count` values at `start`.
     public mutating func insertSetHead(_ count: Int, at start: Int) {
         let before = self.count
         set(count)
@@ -268,7 +268,7 @@ public struct RESPWriter: ~Copyable {
         moveTail(from: before, to: start)
     }
 
-    /// Moves the bytes from `before` on, a few dozen, to `start`.
+    /// Moves the last few bytes, from offset `before` on, to offset `start`.
     private mutating func moveTail(from before: Int, to start: Int) {
         let size = count - before
         guard before > start, size <= 128 else { return }
@@ -329,7 +329,7 @@ public struct RESPWriter: ~Copyable {
     @inline(never)
     private mutating func grow(_ size: Int) {
         capacity = max(capacity * 2, count + size)
-        // Pages of a long reply move without being copied.
+        // For a long reply, `realloc` remaps the pages instead of copying them.
         guard let larger = unsafe realloc(base, capacity) else {
             fatalError("no memory for a reply of \(capacity) bytes")
         }

@@ -14,7 +14,7 @@ public struct UTF8Progress: Equatable, Sendable, BitwiseCopyable {
     /// Whether the text may end here: no character is open.
     public var isBetweenCharacters: Bool { missing == 0 }
 
-    /// Reads on. False: the text is not UTF-8, whatever follows.
+    /// Validates the next bytes. Returns false if the text cannot be UTF-8, whatever follows.
     public mutating func take(_ bytes: UnsafeRawBufferPointer) -> Bool {
         guard let base = bytes.baseAddress else { return true }
         let end = bytes.count

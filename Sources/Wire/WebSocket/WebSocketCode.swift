@@ -1,17 +1,17 @@
-/// Why a connection ends (RFC 6455 7.4): what a Close frame says.
+/// The status code of a Close frame (RFC 6455 7.4).
 public struct WebSocketCode: Equatable, Hashable, Sendable, BitwiseCopyable {
     public let rawValue: UInt16
 
     public init(rawValue: UInt16) { self.rawValue = rawValue }
 
     public static var normal: WebSocketCode { WebSocketCode(rawValue: 1000) }
-    /// The server goes down, or a page is left.
+    /// The server shuts down, or the browser leaves the page.
     public static var goingAway: WebSocketCode { WebSocketCode(rawValue: 1001) }
     public static var protocolError: WebSocketCode { WebSocketCode(rawValue: 1002) }
     /// An unsupported type of data, such as binary where text is expected.
     public static var unsupportedData: WebSocketCode { WebSocketCode(rawValue: 1003) }
     public static var invalidText: WebSocketCode { WebSocketCode(rawValue: 1007) }
-    /// For example, the token is no longer valid.
+    /// A policy violation, such as a token that is no longer valid.
     public static var policyViolation: WebSocketCode { WebSocketCode(rawValue: 1008) }
     public static var tooLarge: WebSocketCode { WebSocketCode(rawValue: 1009) }
     public static var internalError: WebSocketCode { WebSocketCode(rawValue: 1011) }

@@ -51,7 +51,8 @@ public struct WebSocketEnding: Equatable, Sendable, BitwiseCopyable {
     /// Records that the peer sent something and so is alive.
     public mutating func noteActivity() { unanswered = 0 }
 
-    /// A heartbeat is due. True: send a ping; false: the last ones were not answered.
+    /// Call when a heartbeat is due. Returns true to send a ping, or false if too many pings went
+    /// unanswered.
     public mutating func pingIsDue() -> Bool {
         guard unanswered < Self.unansweredMax else { return false }
         unanswered += 1

@@ -3,7 +3,7 @@ import Invariant
 /// Validates the opening handshake of a WebSocket connection (RFC 6455 4.2) and writes the reply.
 public enum WebSocketHandshake {
     public enum Verdict: Equatable, Sendable, BitwiseCopyable {
-        /// An ordinary request: it doesn't ask for this protocol.
+        /// An ordinary request that does not ask for a WebSocket upgrade.
         case none
         /// Reply with 101. The accept value is computed from `key`.
         case open(key: ByteRange)
@@ -13,7 +13,7 @@ public enum WebSocketHandshake {
     /// The version of RFC 6455, the only one there is.
     public static let version: StaticString = "13"
 
-    /// The longest answer besides its `Date`.
+    /// The maximum size of the 101 reply, without its `Date` field.
     public static let acceptBytesMax = 192
 
     /// `head` was parsed from `bytes`. The reply declines all offered extensions and subprotocols

@@ -1,4 +1,4 @@
-/// What the next bytes of a WebSocket connection turn out to be.
+/// The result of reading the next bytes of a WebSocket connection.
 public enum WebSocketStep: Equatable, Sendable, BitwiseCopyable {
     /// Keep these bytes and read again when more have arrived. At most
     /// `WebSocketReader.unreadBytesMax` bytes must be kept.

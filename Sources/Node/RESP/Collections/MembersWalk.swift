@@ -10,7 +10,8 @@ struct MembersWalk {
     /// The command runs in several steps, with pauses between them.
     var isSliced = false
     var hasBegun = false
-    /// The result is complete in `RESPState.members`. It is still to be stored, or written as the reply.
+    /// The result is complete in `RESPState.members`. It is still to be stored, or written as the
+    /// reply.
     var isGathered = false
     /// The reply's head is written.
     var isWriting = false
@@ -19,9 +20,10 @@ struct MembersWalk {
     var replyStart = 0
     /// The ranks of the members that are still to be removed.
     var removed = 0..<0
-    /// The command has begun to change its key. From here on its other keys don't matter any more.
+    /// The command has begun to write its key. From now on, changes to its other keys do not
+    /// matter.
     var isChanging = false
-    /// COPY and RENAME: how far a list is copied.
+    /// COPY and RENAME: the position up to which a list has been copied.
     var cursor = ListCursor(place: 0, index: 0)
     /// The index of the current collection, and how many of its members have been visited.
     private var source = 0
@@ -50,8 +52,8 @@ struct MembersWalk {
         return (first..<(first + count), isLast)
     }
 
-    /// The same for all members of several collections, one after another. The body also gets the number
-    /// of the collection.
+    /// Passes the next members of several collections to `body`, one collection after another, with
+    /// the collection's index. True: these were the last.
     mutating func next(of sources: [Members], _ body: (Int, Member) -> Void) -> Bool {
         while source < sources.count {
             let number = source
@@ -100,7 +102,7 @@ extension Shard {
         }
     }
 
-    /// HGETALL, HKEYS, HVALS and SMEMBERS.
+    /// Runs HGETALL, HKEYS, HVALS and SMEMBERS.
     private mutating func readAll(
         _ walk: inout MembersWalk, _ command: RESPCommand, _ words: RESPWords,
         _ context: RESPContext, into out: inout RESPWriter

@@ -23,8 +23,8 @@ extension Shard {
         return unsafe Members(value.bytes)
     }
 
-    /// The positions of a command's keys, each key once: a set that is named again changes neither
-    /// a union nor an intersection. The first key of a difference is not compared with the others.
+    /// The positions of a command's keys, without duplicates: a repeated set changes neither a
+    /// union nor an intersection. In a difference, a later key that equals the first is kept.
     private func distinctKeys(
         _ words: RESPWords, _ keys: Range<Int>, isDifference: Bool = false
     ) -> [Int] {
@@ -247,7 +247,7 @@ extension Shard {
         let places = distinctKeys(words, 2..<(2 + Int(keys)))
         var sets: [Members]? = nil
         if kind == .sortedSet {
-            // Redis looks at these keys before the options.
+            // Redis checks these keys before the options.
             sets = sources(words, places, kind, context, into: &out)
             guard sets != nil else { return nil }
         }
@@ -367,7 +367,7 @@ extension Shard {
         return writeMembers(&walk, result, 0..<result.count, false, withScores, into: &out)
     }
 
-    /// The members of the first source that no other has.
+    /// Collects the members of the first source that are in no other source.
     private mutating func subtract(_ walk: inout MembersWalk, _ sources: [Members]) -> Bool {
         let resp = unsafe resp
         let others = sources.dropFirst().filter { !$0.isEmpty }

@@ -2,13 +2,14 @@ import Keyspace
 import Machine
 import Wire
 
-/// Fields of a hash with a time to live of their own: HEXPIRE, HTTL, HPERSIST and their like, with the
-/// replies of Redis 7.4.
+/// Per-field expiry in hashes: HEXPIRE, HTTL, HPERSIST and related commands, with the replies of
+/// Redis 7.4.
 extension Shard {
     /// The latest expiry that Redis accepts, in the year 4199.
     private static var fieldEndMsMax: Int64 { 1 << 46 - 1 }
 
-    /// A field with a new expiry is written and logged again with its value, while other clients wait.
+    /// The size limit for the fields of one command. A new expiry rewrites and logs the field with
+    /// its value, and other clients wait meanwhile.
     private static var rewrittenBytesMax: Int { 1 << 20 }
 
     /// The status codes that these commands return for a field instead of a time.
@@ -144,7 +145,8 @@ extension Shard {
     ) {
         guard unsafe mayOverwrite(words[1], context) else { return out.error(Self.noPermission) }
         var chosen: [Member] = []
-        // A field that is named twice already has its new expiry.
+        // Detects a field that is named twice. The second time, the field already has its new
+        // expiry.
         var addresses = Set<Int>()
         var bytes = 0
         let replies = places.map { place -> FieldReply in

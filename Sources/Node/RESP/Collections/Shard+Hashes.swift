@@ -2,7 +2,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// Hashes, as Redis has them.
+/// Hash commands, as in Redis.
 extension Shard {
     mutating func hash(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,

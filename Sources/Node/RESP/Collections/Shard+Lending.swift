@@ -71,7 +71,7 @@ extension Shard {
             let before = out.count
             switch unsafe look(words[place], context, into: &out) {
             case .refused:
-                // The error alone is the reply.
+                // Drop the earlier output, so that the reply is only the error.
                 return out.remove(from: start, to: before)
             case .missing: out.null()
             case .record(let record): writeBlock(record, into: &out)

@@ -2,7 +2,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// What hashes, sets and sorted sets have in common: finding them, changing them, walking over them.
+/// Code shared by hashes, sets and sorted sets: lookup, editing and iteration.
 extension Shard {
     static var notFloat: StaticString { "ERR value is not a valid float" }
 
@@ -116,8 +116,8 @@ extension Shard {
                     guard number >= 1 else { return out.error(Self.syntaxError) }
                     wanted = number
                 } else if unsafe words[place].isOption("match") {
-                    // A lone star must also match the empty name. The glob matcher does not, like
-                    // that of Redis.
+                    // A lone `*` must also match the empty name. The glob matcher would not match
+                    // it, just as in Redis.
                     let isAll = unsafe value.count == 1 && value[0] == UInt8(ascii: "*")
                     unsafe pattern = isAll ? nil : value
                 } else {

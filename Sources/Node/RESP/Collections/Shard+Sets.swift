@@ -2,7 +2,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// Sets, as Redis has them.
+/// Set commands, as in Redis.
 extension Shard {
     mutating func set(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,

@@ -2,7 +2,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// Sorted sets, as Redis has them.
+/// Sorted set commands, as in Redis.
 extension Shard {
     mutating func sortedSet(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
@@ -136,7 +136,7 @@ extension Shard {
         }
     }
 
-    /// ZRANGE and its relatives, and ZRANGESTORE.
+    /// Runs ZRANGE, its variants, and ZRANGESTORE.
     mutating func scoreRange(
         _ walk: inout MembersWalk, _ command: RESPCommand, _ words: RESPWords,
         _ context: RESPContext, into out: inout RESPWriter
@@ -237,7 +237,7 @@ extension Shard {
         }
     }
 
-    /// ZREMRANGEBYRANK and its relatives.
+    /// Runs ZREMRANGEBYRANK, ZREMRANGEBYSCORE and ZREMRANGEBYLEX.
     mutating func removeRange(
         _ walk: inout MembersWalk, _ command: RESPCommand, _ words: RESPWords,
         _ context: RESPContext, into out: inout RESPWriter

@@ -76,7 +76,8 @@ extension Shard {
     mutating func noteForWaiting(_ change: Change) {
         guard change.kind == .updated, unsafe !resp.pointee.waiting.isEmpty else { return }
         let kind = change.record.kind
-        // A client may wait since before its table became strong, and would pop without agreement.
+        // Skip strong tables. A client that blocked before its table became strong would pop
+        // without the cluster's agreement.
         guard kind == .list || kind == .sortedSet, !isStrong(change.table) else { return }
         let resp = unsafe resp
         unsafe resp.pointee.waiting.note(change.table, change.record.key)
@@ -358,7 +359,7 @@ extension Shard {
             "-MISCONF The node cannot write to its disk, so it takes no writes; see /ready\r\n")
     }
 
-    /// A reply to a client that waits here.
+    /// Sends a reply to a blocked client of this shard.
     mutating func answerWaiting(_ ticket: UInt64, _ reply: String) {
         let bytes = Array(reply.utf8)
         deliver(ticket) { shard, line, _ in

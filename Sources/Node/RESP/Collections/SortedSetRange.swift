@@ -52,7 +52,7 @@ import Wire
     var ends: Ends
     var isReversed = false
     var offset: Int64 = 0
-    /// Negative: all.
+    /// The most members to select; negative: no limit.
     var limit: Int64 = -1
 
     /// nil: the words are not valid bounds of this kind.

@@ -1,7 +1,7 @@
 import Keyspace
 import Wire
 
-/// Clients that wait for an element: BLPOP, BZPOPMIN and their like, on the shard of their keys.
+/// Clients blocked in BLPOP, BZPOPMIN and similar commands, kept on the shard of their keys.
 ///
 /// A waiting client needs no thread, timer or message. Each key has a queue of clients in arrival
 /// order. A change to such a key is noted, and its queue is served once the command that made the
@@ -121,6 +121,6 @@ struct WaitingClients {
 struct ParkedCommand {
     let queue: CommandQueue
     let shards: [Int]
-    /// 0: for ever.
+    /// The deadline; 0: none.
     let untilMs: UInt64
 }

@@ -35,7 +35,7 @@ struct FunctionLibraries {
     static func adopt(_ texts: [[UInt8]], _ state: UnsafeMutablePointer<NodeState>, _ log: Log) {
         var next = FunctionLibraries()
         for text in texts {
-            // The text has loaded before, so a busy machine gets more time for it.
+            // This library has loaded before, so allow more time in case the machine is busy.
             let refusal: String? =
                 switch unsafe FunctionLibrary.read(text, state, slicesMax: 4000) {
                 case .success(let library): next.add(library, replaces: false)
@@ -102,8 +102,8 @@ struct FunctionLibraries {
 }
 
 extension FunctionLibrary {
-    /// Runs a library's text, which registers its functions. That takes microseconds; `slicesMax` ends a
-    /// text that loops.
+    /// Runs a library's text, which registers its functions. That takes microseconds; `slicesMax`
+    /// ends a text that loops.
     static func read(
         _ text: [UInt8], _ state: UnsafeMutablePointer<NodeState>, slicesMax: Int = 40
     ) -> Result<FunctionLibrary, ScriptHeader.Mistake> {

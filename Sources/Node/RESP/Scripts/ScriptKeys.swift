@@ -21,7 +21,7 @@ struct ScriptKeys {
 
     /// The search takes quadratic time at worst, so a longer script counts as undeclared.
     private static let tokensMax = 2048
-    /// Names by which a script could reach `redis` unseen.
+    /// Names through which a script could reach `redis` without this analysis noticing.
     private static let hidden: Set<String> = ["_G", "getfenv", "setfenv", "load", "loadstring"]
     /// Commands without keys that touch no record.
     private static let harmless: Set<RESPCommand> = [.publish, .ping, .echo, .time]
@@ -132,7 +132,7 @@ struct ScriptKeys {
         }
     }
 
-    /// Whether a variable gets a value here, perhaps together with others.
+    /// Whether the variable at `place` is assigned to, alone or in a multiple assignment.
     private func isAssigned(_ place: Int) -> Bool {
         var at = place + 1
         while let token = self[at] {
@@ -172,7 +172,7 @@ struct ScriptKeys {
         return true
     }
 
-    /// Whether KEYS is only read here.
+    /// Whether the use of KEYS at `place` only reads it.
     private func isPlainUse(_ place: Int) -> Bool {
         if self[place - 1] == .mark("#") { return true }
         if self[place + 1] == .mark("["), let end = endOfBracket(place + 1) {
@@ -183,7 +183,7 @@ struct ScriptKeys {
             && isSpreadOfKeys(place - 1, end: place + 2)
     }
 
-    /// Whether `(KEYS)` stands here.
+    /// Whether the tokens from `start` to `end` are exactly `(KEYS)`.
     private func isSpreadOfKeys(_ start: Int, end: Int) -> Bool {
         end == start + 3 && self[start] == .mark("(") && name(at: start + 1) == "KEYS"
             && self[start + 2] == .mark(")")

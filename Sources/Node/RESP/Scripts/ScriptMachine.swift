@@ -12,11 +12,11 @@ import Wire
     private static let keptBytesMax = 4 << 20
 
     let owner: Principal
-    /// See `Scripts.forgotten`.
+    /// The value of `Scripts.forgotten` when this interpreter was created.
     let forgotten: Int
     private let script: OpaquePointer
     private let held: HeldBytes
-    /// The script rests at this time, however many commands it has called until then.
+    /// The end of the time slice. The script then pauses, however many commands it has called.
     private var sliceEndNs: UInt64 = 0
 
     /// nil: there is no memory for an interpreter.

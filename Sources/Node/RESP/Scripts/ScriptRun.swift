@@ -3,7 +3,7 @@ import Machine
 import Synchronization
 import Wire
 
-/// A script that runs, directly or as a command of a transaction.
+/// One execution of a script, either direct (without locks) or as a command of a transaction.
 @safe final class ScriptRun {
     let machine: ScriptMachine
     let text: ScriptText
@@ -15,7 +15,7 @@ import Wire
     /// The command that the script waits for, and whether it has been sent.
     var calls: CommandFacts? = nil
     var isSent = false
-    /// The event at which a direct run has stopped. The transaction handles it first.
+    /// The event that stopped a direct run. The transaction that takes over handles it first.
     var unhandled: ScriptMachine.Event? = nil
 
     private let state: UnsafeMutablePointer<NodeState>
@@ -87,7 +87,7 @@ import Wire
 
 /// What FUNCTION STATS shows of a function that runs.
 struct RunningFunction: Sendable {
-    /// As much of a command as SLOWLOG keeps.
+    /// The same limits as for a command in SLOWLOG.
     private static let wordsMax = 32
     private static let wordBytesMax = 128
 
@@ -106,13 +106,13 @@ struct RunningFunction: Sendable {
 enum ScriptLimits {
     /// How long a script runs before its shard serves others.
     static let sliceNs: UInt64 = 250_000
-    /// How long a script may run without locks. It is longer than a slice, because the first script
-    /// that takes locks makes others take them, too.
+    /// How long a script may run without locks. This is longer than a slice, because one script
+    /// that takes locks forces other scripts to take locks too.
     static let directNs: UInt64 = 1_000_000
     /// After this time, a running script becomes visible to SCRIPT KILL.
     static let notedMs: UInt64 = 5
     /// Every script is stopped after this time.
     static let longestMs: UInt64 = 30_000
-    /// Limited, because compiling a script blocks its shard.
+    /// The size limit of a script. Compiling a script blocks its shard.
     static let textBytesMax = 1 << 20
 }

@@ -20,7 +20,7 @@ struct ScriptName: Hashable, Sendable {
 final class ScriptText: Sendable {
     let name: ScriptName
     let bytes: [UInt8]
-    /// See `ScriptKeys`.
+    /// Whether the script touches only the keys that its caller declares. See `ScriptKeys`.
     let declaresKeys: Bool
     let header: ScriptHeader
     var hasHeader: Bool { bytes.starts(with: "#!".utf8) }
@@ -36,7 +36,7 @@ final class ScriptText: Sendable {
 /// The scripts that the node knows, for all shards. They are not on disk: clients send a script
 /// again when they receive NOSCRIPT.
 struct ScriptTexts {
-    /// Scripts of EVAL that are remembered; Redis 7.4 has the same number.
+    /// How many scripts from EVAL are cached. Redis 7.4 has the same limit.
     private static let evaluatedMax = 500
     private static let bytesMax = 16 << 20
 

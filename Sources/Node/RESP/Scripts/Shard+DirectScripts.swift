@@ -3,14 +3,16 @@ import Keyspace
 import Machine
 import Wire
 
-/// Most scripts are short. If their keys are on the connection's shard, nothing can come between their
-/// commands, so they run like a local MULTI: without locks and messages. A script that needs more time
-/// or another shard takes its locks at that moment, and continues as a transaction.
+/// Most scripts are short. If their keys are on the connection's shard, nothing can come between
+/// their commands, so they run like a local MULTI: without locks and messages. A script that needs
+/// more time or another shard takes its locks at that moment, and continues as a transaction.
 extension Shard {
-    /// Limited, because each key of a command is compared with each declared key.
+    /// The most words in a directly run script command. Each key that the script uses is compared
+    /// with each declared key.
     private static var directWordsMax: Int { 64 }
 
-    /// False: nothing has happened, and the script needs a transaction from its start.
+    /// Runs a script without locks. False: nothing has run, and the script needs a transaction from
+    /// the start.
     @inline(never)
     mutating func runDirectly(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
@@ -40,7 +42,7 @@ extension Shard {
         if event == .ended, unsafe run.machine.replyBytes.count <= ShardSettings.copiedBytesMax {
             releaseLogRoom(reservedBytes)
             endAtomicWrites()
-            // A write to a strong table counts only with the end record.
+            // A write to a strong table is durable only once the end record is synced.
             if store.commitPoint.waitsForDisk { syncBeforeRevealing() }
             unsafe resp.pointee.out.add(run.machine.replyBytes)
             unsafe resp.pointee.machines.give(run.machine)
@@ -56,7 +58,8 @@ extension Shard {
         return true
     }
 
-    /// Whether a transaction could begin at any moment of the run, and nobody observes its commands.
+    /// Whether a script may run without locks. It must be able to become a transaction at any
+    /// moment, and neither MONITOR nor CLIENT TRACKING may be watching it.
     private mutating func allowsDirectRun(
         _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
@@ -104,7 +107,8 @@ extension Shard {
         return !isLong(facts, words, context)
     }
 
-    /// The script reads the command's reply where it was written, behind the replies to the client.
+    /// Executes the script's command and resumes the script. The script reads the reply in place,
+    /// after the client's replies in the output buffer.
     private mutating func executeAndResume(
         _ run: ScriptRun, _ facts: CommandFacts, _ words: RESPWords
     ) -> ScriptMachine.Event {
@@ -125,8 +129,8 @@ extension Shard {
         return run.machine.run(reply: whole ?? RESPTransaction.outOfRoom)
     }
 
-    /// Makes a transaction of a direct run. This must not fail, because the script may have written.
-    /// Its keys were free when it began, and no other request has run since.
+    /// Makes a transaction of a direct run. This must not fail, because the script may have
+    /// written. Its keys were free when it began, and no other request has run since.
     private mutating func continueWithLocks(
         _ run: ScriptRun, _ line: Line, _ queue: CommandQueue, _ claim: KeyLocks.Claim,
         reservedBytes: Int

@@ -126,7 +126,8 @@ extension Shard {
             write(ScriptHeader.Mistake(refusal), into: &out)
             return false
         }
-        // Other clients can call a function at once, so its record does not wait for a transaction's end.
+        // Log the record outside any transaction, because other clients can call the function at
+        // once.
         let mark = store.logMark
         store.logMark = LogMark()
         defer { store.logMark = mark }
@@ -168,7 +169,7 @@ extension Shard {
             if isFlushing { all.removeAll() }
             for library in read {
                 if let refusal = all.add(library, replaces: isReplacing) {
-                    // Here Redis names a library without quotes.
+                    // Redis prints the library's name without quotes in this error.
                     return refusal.filter { $0 != "'" }
                 }
             }

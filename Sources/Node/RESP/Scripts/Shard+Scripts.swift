@@ -18,7 +18,8 @@ extension Shard {
 
     // MARK: Texts
 
-    /// Whether a script's words are well formed and its text is known; if not, the error has been written.
+    /// Whether a script's words are well formed and its text is known; if not, the error has been
+    /// written.
     mutating func hasScript(
         _ facts: CommandFacts, _ words: RESPWords, into out: inout RESPWriter
     ) -> Bool {
@@ -58,7 +59,7 @@ extension Shard {
         var allowsOOM: Bool { function?.allowsOOM ?? text.header.allowsOOM }
     }
 
-    /// Whether a command runs a script that has not promised to read only.
+    /// Whether a command runs a script that is not declared read-only.
     mutating func writesByScript(_ command: RESPCommand, _ words: RESPWords) -> Bool {
         guard command.mayWriteByScript else { return false }
         guard case .success(let found) = findScript(command, words) else { return true }
@@ -149,7 +150,8 @@ extension Shard {
     ) -> Bool {
         guard Self.mistakeInKeyCount(facts.command, words) == nil else { return true }
         if !isAlone, facts.command == .eval || facts.command == .evalRO {
-            // SCRIPT EXISTS must not know the script before it runs, and it may never run.
+            // Do not cache the script yet. It may never run, and SCRIPT EXISTS must not report it
+            // before then.
             guard unsafe words[1].count <= ScriptLimits.textBytesMax else { return true }
             let bytes = unsafe Array(words[1])
             guard case .success(let header) = ScriptHeader.read(bytes) else { return true }
@@ -204,8 +206,8 @@ extension Shard {
 
     // MARK: Running
 
-    /// Runs a script up to its next command, or handles the reply to that. True: the script's reply is
-    /// complete.
+    /// Runs a script up to its next command, or handles the reply to that. True: the script's reply
+    /// is complete.
     mutating func sendScript(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
         _ entry: CommandQueue.Entry, _ words: RESPWords
@@ -281,7 +283,7 @@ extension Shard {
         return true
     }
 
-    /// nil: the reply is an error.
+    /// Starts a script. nil: the script cannot start, and the reply is an error.
     private mutating func beginScript(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
         _ entry: CommandQueue.Entry, _ words: RESPWords
@@ -361,7 +363,8 @@ extension Shard {
         }
     }
 
-    /// nil: the script has to begin again, with everything locked.
+    /// Decides how to handle the script's command in a transaction. nil: the script must restart
+    /// with everything locked.
     private mutating func verdict(
         _ run: ScriptRun, _ transaction: UnsafeMutablePointer<RESPTransaction>
     ) -> ScriptVerdict? {
@@ -433,7 +436,7 @@ extension Shard {
             return .refused("a channel or a pattern has at most 1024 bytes")
         }
         if facts.command == .select {
-            // For the rest of the script only.
+            // SELECT applies only to the rest of the script, not to the connection.
             switch unsafe selection(words[1], run.context, mayCreate: run.mayWrite) {
             case .refused(let why): return .answer(Array("-\(why)\r\n".utf8))
             case .table(let table): run.context.table = table

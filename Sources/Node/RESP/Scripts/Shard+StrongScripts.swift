@@ -2,10 +2,12 @@ import Keyspace
 import Machine
 import Wire
 
-/// A script on a strong table of a cluster. It runs to its end in the draft, which has copies of its
-/// declared keys only. It runs again if another node's proposal comes first.
+/// Scripts on the strong tables of a cluster. A script runs to its end in the draft: a scratch
+/// keyspace with copies of its declared keys. It runs again if another node's proposal is stored
+/// first.
 extension Shard {
-    /// A script blocks its shard while it runs. Each command or time slice counts as a step.
+    /// The most steps in a request's scripts, which block their shard. Each command or time slice
+    /// is one step.
     private static var strongStepsMax: Int { 256 }
     private static var strongMessageBytesMax: Int { 1 << 20 }
 

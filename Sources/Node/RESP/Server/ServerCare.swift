@@ -36,7 +36,7 @@ struct ServerCare: OptionSet {
     let busyMs = Atomic<Int>(5000)
     /// The connections that CLIENT TRACKING may redirect to, by id.
     let clients = Guarded([UInt64: ClientPlace]())
-    /// See `Shard.mayBeCached`.
+    /// A client has selected a table by name. See `Shard.mayBeCached`.
     let hasSelectedByName = Atomic<Bool>(false)
     let tunables = Guarded(Tunables())
     let slowLog = Guarded(SlowLog())

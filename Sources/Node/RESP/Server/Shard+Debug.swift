@@ -4,8 +4,8 @@ import Keyspace
 import Machine
 import Wire
 
-/// DEBUG: what the test suites of Redis and of its clients ask for, on a node that only this machine
-/// reaches.
+/// DEBUG: the subcommands that the test suites of Redis and its clients need. For nodes that only
+/// the local machine can reach.
 extension Shard {
     /// A longer sleep would stall the node's other clients.
     private static var sleepSMax: Double { 10 }
@@ -203,7 +203,7 @@ extension Shard {
 }
 
 extension RESPWriter {
-    /// `+text`
+    /// Writes a simple string: `+text`.
     mutating func simple(ofText text: String) {
         add(byte: UInt8(ascii: "+"))
         add(text)

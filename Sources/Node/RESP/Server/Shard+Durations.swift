@@ -3,7 +3,7 @@ import Machine
 import Synchronization
 import Wire
 
-/// SLOWLOG and LATENCY: commands that took long.
+/// SLOWLOG and LATENCY: reports of slow commands.
 extension Shard {
     /// Whether a command is worth timing, at two clock reads. Simple commands on one key take
     /// microseconds.
@@ -40,7 +40,7 @@ extension Shard {
         unsafe state.pointee.desk.slowLog.withLock { $0.add(entry) }
     }
 
-    /// A command's words for people to see: secrets are left out.
+    /// A command's words for display, without secrets.
     static func withoutSecrets(_ facts: CommandFacts, _ words: RESPWords) -> [[UInt8]] {
         var shown: [[UInt8]] = []
         let redacted = Array("(redacted)".utf8)

@@ -3,7 +3,7 @@ import Machine
 import Synchronization
 import Wire
 
-/// MEMORY: what a key takes, and how the node's memory is used.
+/// MEMORY: the size of a key, and the node's memory use.
 extension Shard {
     mutating func memory(_ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter) {
         switch unsafe String(decoding: words[1], as: UTF8.self).lowercased() {

@@ -8,8 +8,8 @@ import Wire
 extension Shard {
     enum Care { case carryOut, isAnswered, waits }
 
-    /// Called for each command while `ServerCare` is not empty, before the command is queued or carried
-    /// out.
+    /// Called for each command while `ServerCare` is not empty, before the command is queued or
+    /// carried out.
     @inline(never)
     mutating func take(
         _ care: ServerCare, _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,

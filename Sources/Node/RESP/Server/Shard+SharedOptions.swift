@@ -11,10 +11,11 @@ struct OptionChange {
     var value: String { option.choices[Int(choice)] }
 }
 
-/// CONFIG SET of the options that hold for a whole cluster. Like a table's rule, a change needs a
-/// majority, and its reply waits for the disk and for all living members.
+/// CONFIG SET for cluster-wide options. Like a change of a table's rule, it needs a majority. The
+/// reply waits for the disk and for all live members.
 extension Shard {
-    /// The valid change that a CONFIG command asks for, if it asks for nothing else.
+    /// The option change that a CONFIG SET asks for; nil unless the command sets exactly one shared
+    /// option to a valid value.
     @inline(never)
     mutating func optionChange(_ words: RESPWords) -> OptionChange? {
         guard words.count == 4, unsafe words[1].isOption("set"), unsafe !resp.pointee.mutes,
@@ -45,7 +46,7 @@ extension Shard {
             : "set it with a command of its own, outside MULTI and SUBSCRIBE"
     }
 
-    /// False: the command must be tried again.
+    /// Starts a change of a cluster-wide option. False: the command must be tried again.
     @inline(never)
     mutating func changeOption(_ line: Line, _ facts: CommandFacts, _ words: RESPWords) -> Bool {
         flushReplies(line)
@@ -77,7 +78,8 @@ extension Shard {
         if !isPosted { optionStored(ticket, change, at: nil) }
     }
 
-    /// `stamp` is that of the record on the disk; nil: the write has failed.
+    /// Applies a stored option and replies to the client. `stamp` is the stored record's; nil: the
+    /// write has failed.
     @inline(never)
     mutating func optionStored(_ ticket: UInt64, _ change: OptionChange, at stamp: Stamp?) {
         releaseHome()

@@ -1,4 +1,4 @@
-/// The last commands that took long.
+/// The most recent slow commands, for SLOWLOG.
 struct SlowLog {
     struct Entry {
         var id: Int64

@@ -126,7 +126,7 @@ struct Tunables {
 
     struct Refusal: Error { let text: String }
 
-    /// `100`, `64mb`, `1k`.
+    /// Parses a number with an optional unit: `100`, `64mb`, `1k`.
     static func number(_ text: String) -> Int64? {
         let text = text.lowercased()
         let digits = text.prefix { $0 == "-" || $0.isNumber }

@@ -2,7 +2,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// Commands about single bits of a string: SETBIT, BITCOUNT, BITFIELD and their like.
+/// Commands on the bits of a string: SETBIT, BITCOUNT, BITFIELD and others.
 extension Shard {
     mutating func bits(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
@@ -109,8 +109,8 @@ extension Shard {
 
     // MARK: Ranges of bits
 
-    /// `start end [BYTE|BIT]` as numbers of bits; nil when the error has been written. Redis looks at the
-    /// unit last for BITCOUNT, and before the end for BITPOS.
+    /// Parses `start end [BYTE|BIT]` as a range of bits; nil when the error has been written. Redis
+    /// checks the unit last for BITCOUNT, and before `end` for BITPOS.
     private mutating func bitRange(
         _ words: RESPWords, from place: Int, of text: UnsafeRawBufferPointer, isCount: Bool,
         into out: inout RESPWriter
@@ -211,7 +211,7 @@ extension Shard {
 
     // MARK: BITOP
 
-    /// The sources are combined in one turn, while other clients wait.
+    /// The most bytes that one BITOP may process. It runs in one turn, while other clients wait.
     private static var combinedBytesMax: Int { 64 << 20 }
 
     private mutating func combineBits(

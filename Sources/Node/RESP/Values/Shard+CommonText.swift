@@ -4,8 +4,8 @@ import Wire
 
 /// LCS: the longest text that two strings have in common, with gaps allowed.
 extension Shard {
-    /// The LCS table has a cell for each pair of bytes. This many take some 10 ms, in which the
-    /// shard serves nobody else.
+    /// The most cells in the LCS table, which has one for each pair of bytes. This many block the
+    /// shard for about 10 ms.
     private static var commonCellsMax: Int { 4 << 20 }
 
     mutating func commonText(

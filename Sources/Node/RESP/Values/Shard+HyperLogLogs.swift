@@ -99,7 +99,7 @@ extension Shard {
         }
     }
 
-    /// The HyperLogLogs are merged in one turn, while other clients wait.
+    /// The most HyperLogLogs in one command. They are merged in one turn, while other clients wait.
     private static var unitedEstimatesMax: Int { 1024 }
 
     /// Merges all HyperLogLogs that a command names; nil when the error has been written.
@@ -117,7 +117,7 @@ extension Shard {
             else { return nil }
             guard isThere else { continue }
             guard let one = unsafe estimate(text, into: &out) else { return nil }
-            // The target of PFMERGE comes first, and its head stays.
+            // The first key is the target of PFMERGE, and the result keeps its header.
             if place == 1 { all = one } else { all.merge(one) }
         }
         return all

@@ -2,7 +2,7 @@ import Keyspace
 import Machine
 import Wire
 
-/// Geographic positions, stored as members of a sorted set: GEOADD, GEOSEARCH and their like.
+/// Geographic positions, stored as members of a sorted set: GEOADD, GEOSEARCH and others.
 extension Shard {
     mutating func places(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
@@ -252,7 +252,7 @@ extension Shard {
 
     // MARK: Options
 
-    /// `radius unit`; false when the error has been written.
+    /// Parses `radius unit`. False: the error has been written.
     private func radius(
         _ words: RESPWords, at place: Int, _ search: inout PlaceSearch, into out: inout RESPWriter
     ) -> Bool {

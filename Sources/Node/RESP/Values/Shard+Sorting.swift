@@ -109,7 +109,7 @@ extension Shard {
         var text: [UInt8]? = nil
     }
 
-    /// nil: the error has been written.
+    /// Sorts the elements. nil: the error has been written.
     private mutating func sorted(
         _ elements: [[UInt8]], _ asked: Sorting, _ order: SortOrder, _ budget: inout SortBudget,
         _ context: RESPContext,
@@ -210,7 +210,7 @@ extension Shard {
 
     // MARK: Options
 
-    /// nil: the error has been written.
+    /// Parses the options of SORT. nil: the error has been written.
     private mutating func sorting(
         _ command: RESPCommand, _ words: RESPWords, into out: inout RESPWriter
     ) -> Sorting? {
@@ -296,7 +296,7 @@ extension Shard {
             for part in named.indices {
                 unsafe sendPart(transaction, part, facts, asked, [name] + named[part].keys)
             }
-            // Without other keys the next step comes at once.
+            // If the patterns name no keys, no reply is pending, so run the next step now.
             return named.isEmpty
                 ? unsafe sendSorting(transaction, number, facts, context, words) : false
         case 2:
@@ -395,13 +395,13 @@ struct Sorting {
     var target: Int? = nil
 }
 
-/// `weight_*`, `object_*->field`, or `#` for the element itself.
+/// A BY or GET pattern: `weight_*`, `object_*->field`, or `#` for the element itself.
 struct SortPattern {
     let isElement: Bool
     let field: [UInt8]?
     private let before: [UInt8]
     private let after: [UInt8]
-    /// Without a star it names no key.
+    /// A pattern without `*` names no key.
     let hasStar: Bool
 
     init(_ word: UnsafeRawBufferPointer) {

@@ -31,10 +31,10 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
     public let keyStep: Int8
     /// The index of the key count argument. 0: there is none. -1: a key may follow STORE.
     public let countAt: Int8
-    /// Its row in the table.
+    /// The index of the command's row in the table.
     public let number: UInt16
 
-    /// Whether a command of this many arguments, its name counted, is well formed.
+    /// Whether `count` words, including the command name, satisfy the arity.
     @inlinable @inline(__always)
     public func takes(_ count: Int) -> Bool {
         arity >= 0 ? count == Int(arity) : count >= -Int(arity)
@@ -130,7 +130,8 @@ public struct KeyPlaces: Sequence, IteratorProtocol, BitwiseCopyable, Sendable {
 /// Finds a command by name in a few instructions. Names are folded to lower case, packed into two
 /// words and kept in a small open-addressing table.
 ///
-/// A handle: the memory lives as long as the process, and every shard has a copy of the pointer.
+/// This struct is a handle. The memory lives as long as the process, and every shard has a copy of
+/// the pointer.
 @safe
 public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
     private struct Entry {
@@ -222,8 +223,8 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
         return low == 0 ? nil : (low, high)
     }
 
-    /// Nearly all names fit into one word, which is read in two loads that overlap and folded
-    /// whole.
+    /// Fast path for names of up to one word, which is nearly all. It reads the name with two
+    /// overlapping loads and lowercases it at once.
     @inline(__always)
     private static func packShort(
         _ name: UnsafeRawBufferPointer

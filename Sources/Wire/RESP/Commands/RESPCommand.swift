@@ -1,4 +1,4 @@
-/// Every command there is, by the name clients use.
+/// All supported commands, by the names that clients use.
 public enum RESPCommand: String, CaseIterable, Sendable, BitwiseCopyable {
     // Strings.
     case get, set, setnx, setex, psetex, getset, getdel, getex, mget, mset, msetnx, append, strlen
@@ -153,7 +153,7 @@ public enum CommandGroup: String, CaseIterable, Sendable {
 /// The single description of a command. Parsing, COMMAND and its subcommands, the command line's
 /// hints and help, and docs/commands.md all use it.
 public struct CommandRow: Sendable {
-    /// nil: a subcommand.
+    /// nil for a subcommand.
     public let command: RESPCommand?
     /// In lower case. A subcommand's name does not include its parent's.
     public let name: String
@@ -162,9 +162,9 @@ public struct CommandRow: Sendable {
     public let flags: CommandFlags
     public let keys: CommandKeys
     public let group: CommandGroup
-    /// The Redis version that first had it.
+    /// The Redis version that introduced the command.
     public let since: String
-    /// What follows the name, as people write it: `key value [NX|XX]`.
+    /// The syntax of the arguments, for people: `key value [NX|XX]`.
     public let syntax: String
     public let summary: String
     public let complexity: String
@@ -206,7 +206,7 @@ public struct CommandRow: Sendable {
         subcommands = []
     }
 
-    /// Whether a command of `count` arguments, its name counted, is well formed.
+    /// Whether `count` words, including the command name, satisfy the arity.
     public func takes(_ count: Int) -> Bool { arity >= 0 ? count == arity : count >= -arity }
 
     /// The command's ACL categories.

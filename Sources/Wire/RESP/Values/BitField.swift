@@ -44,7 +44,7 @@ public struct BitField: Equatable, Sendable {
         return number(word)
     }
 
-    /// Writes a number at a bit of a text that is long enough.
+    /// Writes a number at a bit offset. The text must be long enough.
     public func write(_ value: Int64, to text: inout [UInt8], at bit: Int) {
         for place in 0..<bits {
             let isOn = UInt64(bitPattern: value) >> UInt64(bits - 1 - place) & 1 == 1
@@ -70,7 +70,7 @@ public struct BitField: Equatable, Sendable {
     /// Fits a client's value into the field. An unsigned field treats the value as unsigned.
     public func fitted(_ value: Int64, _ overflow: Overflow) -> Int64? {
         guard !isSigned, value < 0 else { return sum(value, 0, overflow) }
-        // As an unsigned number it is larger than any that fits.
+        // Read as unsigned, a negative value is too large for any field.
         switch overflow {
         case .wrap: return number(UInt64(bitPattern: value))
         case .saturate: return Int64(bitPattern: mask)

@@ -5,7 +5,7 @@ import Glibc
 /// The bits of longitude and latitude alternate, longitude first. Redis keeps the number as the
 /// score of a sorted set, so nearby places usually have close scores.
 public struct Geohash: Equatable, Sendable {
-    /// Longitudes and latitudes of this map: the poles are not on it.
+    /// The coordinate ranges of the map, which excludes the poles.
     public static let longitudes = -180.0...180.0
     public static let latitudes = -85.05112878...85.05112878
     static let stepsMax = 26
@@ -28,7 +28,7 @@ public struct Geohash: Equatable, Sendable {
             Geohash.longitudes.contains(longitude) && Geohash.latitudes.contains(latitude)
         }
 
-        /// Meters along the surface.
+        /// The distance in meters along the earth's surface.
         public func distance(to other: Point) -> Double {
             let v = sin((radians(other.longitude) - radians(longitude)) / 2)
             if v == 0 { return distance(toLatitude: other.latitude) }
@@ -133,12 +133,12 @@ public struct Geohash: Equatable, Sendable {
         let bits = Geohash(point, steps: stepsMax, latitudes: -90...90).bits
         var text = ""
         for place in 1...10 { text.append(letters[Int(bits >> UInt64(52 - place * 5) & 31)]) }
-        // There are bits for ten letters and a part of one.
+        // 52 bits fill only ten letters, so the eleventh is always 0.
         return text + "0"
     }
 }
 
-/// What GEOSEARCH looks for: places around a point, in a circle or in a rectangle.
+/// The search area of GEOSEARCH: a circle or a rectangle around a point.
 public struct GeoShape: Sendable {
     public enum Extent: Sendable {
         case circle(radiusM: Double)
@@ -167,8 +167,7 @@ public struct GeoShape: Sendable {
         }
     }
 
-    /// The scores to look at, in the order in which Redis answers: at most nine rectangles that
-    /// cover the shape.
+    /// The score ranges to search, in Redis' order: at most nine rectangles that cover the shape.
     public var scores: [Range<Double>] {
         let (halfWidthM, halfHeightM, reachM) =
             switch extent {
@@ -209,7 +208,7 @@ public struct GeoShape: Sendable {
                 if east < 0, area.west < wanted.west { continue }
                 if east > 0, area.east > wanted.east { continue }
             }
-            // On a coarse map several of the nine are the same.
+            // At a low precision, several of the nine rectangles are the same.
             let range = middle.moved(east, north).scores
             if !ranges.contains(range) { ranges.append(range) }
         }

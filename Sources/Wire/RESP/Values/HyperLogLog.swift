@@ -12,7 +12,7 @@ public struct HyperLogLog {
     public static let registersCount = 16384
     private static let headBytes = 16
     private static let denseBytes = headBytes + registersCount * 6 / 8
-    /// Above either, Redis keeps the registers in the dense form.
+    /// Above either limit, Redis uses the dense form.
     private static let sparseBytesMax = 3000
     private static let sparseValueMax: UInt8 = 32
     /// Bits of a hash that follow the register's number.
@@ -101,7 +101,7 @@ public struct HyperLogLog {
 
     // MARK: Adding
 
-    /// True: a register grew.
+    /// Returns true if a register changed.
     public mutating func add(_ element: UnsafeRawBufferPointer) -> Bool {
         let hash = unsafe Self.hash(element)
         let number = Int(hash & UInt64(Self.registersCount - 1))
@@ -160,7 +160,7 @@ public struct HyperLogLog {
         sum += all * Self.sigma(Double(counts[0]) / all)
         let alpha = 0.721347520444481703680
         let count = (alpha * all * all / sum).rounded(.toNearestOrAwayFromZero)
-        // A client can write registers that no elements would give.
+        // Clamp the result: a client can write register values that real elements never produce.
         return count < 0x1p63 ? UInt64(count) : UInt64(Int64.max)
     }
 
@@ -215,7 +215,7 @@ public struct HyperLogLog {
         return bytes
     }
 
-    /// nil: too long, or a value that has no sparse form.
+    /// The sparse encoding; nil if it is too long or a register is too large for it.
     private var sparse: [UInt8]? {
         var bytes: [UInt8] = []
         var at = 0
