@@ -21,6 +21,7 @@ import Testing
 
     static let undeclared = [
         "return redis.call('get', 'k')",
+        "--\rreturn redis.call('get', 'k')",
         "return redis.call('get', ARGV[1])",
         "return redis.call('get', KEYS[1] .. ':more')",
         "local key = KEYS[1] .. ':more' return redis.call('get', key)",

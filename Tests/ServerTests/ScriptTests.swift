@@ -187,7 +187,7 @@ import Wire
         #expect(try redis.ask("EXEC") == "[OK 3 2]")
     }
 
-    @Test(arguments: ["for i = 1, 300000 do end", "redis.call('PUBLISH', 'c', 'm')", ""])
+    @Test(arguments: ["for i = 1, 3000000 do end", "redis.call('PUBLISH', 'c', 'm')", ""])
     func `pipelined scripts stay atomic and in order, whatever they do between two writes`(
         _ between: String
     ) throws {

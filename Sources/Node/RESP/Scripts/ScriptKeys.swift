@@ -281,7 +281,8 @@ struct ScriptKeys {
                 if let end {
                     at = end
                 } else {
-                    while at < text.count, text[at] != 0x0A { at += 1 }
+                    // Lua ends a comment at a carriage return, too.
+                    while at < text.count, text[at] != 0x0A, text[at] != 0x0D { at += 1 }
                 }
             case UInt8(ascii: "#") where at == 0 && byte(1) == UInt8(ascii: "!"):
                 while at < text.count, text[at] != 0x0A { at += 1 }

@@ -88,7 +88,9 @@ extension Shard {
                     let isDeclared = called.keys(call).allSatisfy { key in
                         facts.keys(words).contains { unsafe words[$0].isSame(as: call[key]) }
                     }
-                    guard isDeclared, run.context.table == table else { return event }
+                    guard isDeclared, run.context.table == table,
+                        !called.command.writesUnnamedRecords
+                    else { return event }
                 }
                 event = executeAndResume(run, called, call)
             }

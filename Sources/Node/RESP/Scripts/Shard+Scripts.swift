@@ -170,10 +170,11 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ table: TableNumber,
         _ transaction: UnsafeMutablePointer<RESPTransaction>
     ) -> Bool {
-        switch facts.command {
-        case .flushall, .flushdb:
+        if facts.command.writesUnnamedRecords {
             return unsafe transaction.pointee.claims.count == state.pointee.shardCount
                 && transaction.pointee.claims.allSatisfy { $0.claim.isAll }
+        }
+        switch facts.command {
         case .keys, .scan, .dbsize, .randomkey: return true
         default: break
         }
@@ -437,7 +438,7 @@ extension Shard {
         }
         if facts.command == .select {
             // SELECT applies only to the rest of the script, not to the connection.
-            switch unsafe selection(words[1], run.context, mayCreate: run.mayWrite) {
+            switch unsafe table(selectedBy: words[1], run.context, mayCreate: run.mayWrite) {
             case .refused(let why): return .answer(Array("-\(why)\r\n".utf8))
             case .table(let table): run.context.table = table
             }
@@ -477,5 +478,13 @@ extension Shard {
         }
         held.shrink(by: reply.count + RESPTransaction.replyHeadBytes)
         return reply
+    }
+}
+
+extension RESPCommand {
+    /// Whether the command can write records other than its keys in the selected table. A script
+    /// may run it only with everything locked.
+    var writesUnnamedRecords: Bool {
+        self == .flushall || self == .flushdb || self == .copy || self == .move
     }
 }
