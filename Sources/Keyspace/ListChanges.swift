@@ -65,6 +65,9 @@ extension Keyspace {
         let ref = liveOrTombstone(command.key, at: now)
         let live = ref == 0 || records[ref].isTombstone ? nil : records[ref]
         if let refusal = refusal(command, live) { return refusal }
+        // The list may have been evicted since the caller measured it.
+        let usedNow = live.map { unsafe $0.kind == .list ? ListForm($0.value).used : -1 } ?? 0
+        guard splice.place + splice.removed <= usedNow else { return Reply(.outOfMemory) }
         let old = ref == 0 ? nil : records[ref]
         var head = Record.Head()
         head.kind = .list

@@ -125,6 +125,21 @@ private struct Twin {
         twin.shard.space.audit()
     }
 
+    @Test func `a splice beyond the end of a list reads no memory of other records`() throws {
+        var twin = Twin(shard: try Shard(), key: Array("list".utf8))
+        for elements in [[], [[1, 2, 3]]] as [[[UInt8]]] {
+            if !elements.isEmpty { _ = twin.replace(0..<0, with: elements) }
+            let shard = twin.shard
+            let status = twin.key.withUnsafeBytes { key in
+                var command = Command(
+                    .splice, Key(0, key, shard.space.hashing), by: Principal(rawValue: 2))
+                command.splice = ListSplice(place: 5000, removed: 0, inserted: key, countChange: 1)
+                return shard.space.run(command, at: shard.now).status
+            }
+            #expect(status == .outOfMemory && twin.kept.forward == elements)
+        }
+    }
+
     @Test func `pushing to an end seldom moves the list`() throws {
         var twin = Twin(shard: try Shard(), key: Array("list".utf8))
         var rebuilt = 0

@@ -166,6 +166,24 @@ import Wire
     }
 
     @Test(arguments: NodeShape.few)
+    func `a long list that is trimmed at both ends is the same after a kill`(_ shape: NodeShape)
+        throws
+    {
+        let first = try shape.start()
+        defer { withExtendedLifetime(first) {} }
+        let elements = (0..<Self.length).map { "element \($0)" }
+        let redis = try RESPCaller(first)
+        try Self.fill(redis, "list", elements)
+        #expect(try redis.ask("LTRIM", "list", "1", "-3") == "OK")
+        #expect(try redis.ask("LTRIM", "list", "20000", "29999") == "OK")
+        first.signal(SIGKILL)
+        #expect(first.waitForExit() == .signal(SIGKILL))
+        let second = try shape.start(directory: first.directory)
+        let kept = elements[20_001...30_000].joined(separator: " ")
+        #expect(try RESPCaller(second).ask("LRANGE", "list", "0", "-1") == "[\(kept)]")
+    }
+
+    @Test(arguments: NodeShape.few)
     func `what is pushed while a long list is searched is neither lost nor removed twice`(
         _ shape: NodeShape
     ) throws {

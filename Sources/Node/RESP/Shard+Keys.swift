@@ -141,7 +141,8 @@ extension Shard {
         let found = unsafe look(source, context, into: &out)
         if case .refused = found { return true }
         guard case .record(let record) = found else {
-            // If a part was already copied, both the source and the target have expired.
+            // A source that expires or is evicted midway takes its target with it.
+            if walk.isChanging { unsafe discardParts(of: target, context) }
             if walk.isChanging { out.ok() } else { out.error("ERR no such key") }
             return true
         }
@@ -275,7 +276,8 @@ extension Shard {
         let found = unsafe look(words[1], context, into: &out)
         if case .refused = found { return true }
         guard case .record(let record) = found else {
-            // If a part was already copied, both the source and the target have expired.
+            // A source that expires or is evicted midway takes its target with it.
+            if walk.isChanging { unsafe discardParts(of: words[2], target) }
             out.integer(walk.isChanging ? 1 : 0)
             return true
         }

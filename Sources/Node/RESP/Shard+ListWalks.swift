@@ -182,7 +182,9 @@ extension Shard {
         }
         guard let from = walk.first, reach(Int(stop) + 1, &walk, list, steps) else { return false }
         let kept = from..<walk.cursor.place
-        if unsafe trim(words[1], context, list, to: kept, Int(stop - start) + 1, into: &out) {
+        if unsafe trim(
+            words[1], context, list, to: kept, elements: Int(start)...Int(stop), into: &out)
+        {
             out.ok()
         }
         return true
@@ -191,14 +193,21 @@ extension Shard {
     /// Removes everything before and after a part of a list.
     private mutating func trim(
         _ key: UnsafeRawBufferPointer, _ context: RESPContext, _ list: ListForm,
-        to kept: Range<Int>, _ count: Int, into out: inout RESPWriter
+        to kept: Range<Int>, elements: ClosedRange<Int>, into out: inout RESPWriter
     ) -> Bool {
+        let (headCount, count) = (elements.lowerBound, elements.count)
         let (from, to) = (kept.lowerBound, kept.upperBound)
         var change = unsafe ListSplice(
             place: 0, removed: from, inserted: noBytes, countChange: count - list.count)
         if from == 0 {
             change.place = to
             change.removed = list.used - to
+        } else if to < list.used, cutsBothEnds(of: list, keeping: kept.count) {
+            let tail = list.count - headCount - count
+            change.countChange = -headCount
+            let second = unsafe ListSplice(
+                place: kept.count, removed: list.used - to, inserted: noBytes, countChange: -tail)
+            return unsafe spliceTogether(key, context, change, second, into: &out)
         } else if to < list.used {
             let resp = unsafe resp
             let room = unsafe resp.pointee.value.take(kept.count)
@@ -207,6 +216,30 @@ extension Shard {
             unsafe change.inserted = UnsafeRawBufferPointer(room)
         }
         return unsafe splice(key, context, change, .ltrim, into: &out)
+    }
+
+    /// Whether LTRIM cuts off each end, instead of copying and logging the elements that stay.
+    /// The second cut must not fail, so the memory and the log need room for both.
+    private mutating func cutsBothEnds(of list: ListForm, keeping bytes: Int) -> Bool {
+        bytes > 64 << 10 && !isDrafting && store.keyspace.freeBytes > 2 * list.used
+            && hasLogRoom(changes: 4, valueBytes: 0)
+    }
+
+    /// Makes both cuts of LTRIM in one transaction.
+    private mutating func spliceTogether(
+        _ key: UnsafeRawBufferPointer, _ context: RESPContext, _ first: ListSplice,
+        _ second: ListSplice, into out: inout RESPWriter
+    ) -> Bool {
+        let isAlone = store.logMark.transaction == 0
+        if isAlone { beginAtomicWrites() }
+        var command = unsafe command(.splice, key, context)
+        command.splice = first
+        var isDone = write(command, context, nil, into: &out)
+        if isDone { isDone = unsafe splice(key, context, second, .ltrim, into: &out) }
+        if isAlone { endAtomicWrites() }
+        // A write to a strong table is durable only once the end record is synced.
+        if isAlone, store.commitPoint.waitsForDisk { syncBeforeRevealing() }
+        return isDone
     }
 
     // MARK: By element

@@ -36,6 +36,22 @@ extension Shard {
         return false
     }
 
+    /// Whether the parts written so far are still there. A lock does not keep a record from being
+    /// evicted.
+    private mutating func canContinue(
+        _ key: UnsafeRawBufferPointer, _ context: RESPContext, into out: inout RESPWriter
+    ) -> Bool {
+        if unsafe isThere(key, context) { return true }
+        writeFailure(.outOfMemory, into: &out)
+        return false
+    }
+
+    /// Deletes the parts written so far, so that nobody takes them for the whole value.
+    mutating func discardParts(of key: UnsafeRawBufferPointer, _ context: RESPContext) {
+        let reply = unsafe change(command(.delete, key, context))
+        if reply.status == .deleted { unsafe resp.pointee.revealedWrite = reply.position }
+    }
+
     // MARK: Collections
 
     /// Writes the next members of a collection under a key. `members` must not point into that
@@ -63,6 +79,7 @@ extension Shard {
             guard write(command, context, isLast ? event : nil, into: &out) else { return .refused }
             return isLast ? .done : .more
         }
+        guard unsafe canContinue(key, context, into: &out) else { return .refused }
         let size = max(1, members.bytes / max(1, members.count))
         walk.steps = max(1, min(walk.steps, Self.partBytes / size))
         let (part, isLast) = walk.next(all)
@@ -81,6 +98,7 @@ extension Shard {
         }
         let count = unsafe edit(
             key, context, members.kind, edits, isLast ? event : nil, isSequel: true, into: &out)
+        if count == nil { unsafe discardParts(of: key, context) }
         return count == nil ? .refused : isLast ? .done : .more
     }
 
@@ -106,12 +124,14 @@ extension Shard {
         let bytes = UnsafeRawBufferPointer(room)
         let isWritten: Bool
         if walk.isChanging {
+            guard unsafe canContinue(key, context, into: &out) else { return .refused }
             let change = unsafe ListSplice(
                 place: places.lowerBound, removed: 0, inserted: bytes, countChange: count)
             var command = unsafe command(.splice, key, context)
             command.splice = change
             command.isSequel = true
             isWritten = write(command, context, isLast ? event : nil, into: &out)
+            if !isWritten { unsafe discardParts(of: key, context) }
         } else {
             walk.isChanging = true
             unsafe ListForm.writeHead(
