@@ -28,6 +28,9 @@ import Testing
         #expect(refused.text.contains("quota") && refused.header("quota-keys-remaining") == "0")
         expect(507, try caller.put("/t/key/new", "1"))
         expect(507, try caller.post("/t/store", #"{"new":1}"#))
+        for body in [#"{"new":1,"b":2}"#, #"{"b":2,"new":1}"#] {
+            #expect(expect(200, try caller.post("/t/store", body)).text == #"{"stored":1}"#)
+        }
         let socket = try server.socket("/ws", caller.credentials)
         #expect(
             try socket.ask(#"{"id":1,"op":"put","table":"t","key":"new","value":1}"#)["status"]?.int

@@ -34,7 +34,10 @@ import Wire
     var stored = 0
     /// The latest write on this shard that the reply reveals.
     var position: CommitPosition = 0
+    /// Ends the request.
     var refusal: (status: HTTPStatus, body: [UInt8])? = nil
+    /// Why a key could not be stored. It becomes the reply only if no other key was stored.
+    var failure: (status: HTTPStatus, body: [UInt8])? = nil
     /// The text for each key in flight, in order.
     var window: [LongText] = []
     var answer = LongText()
@@ -309,14 +312,9 @@ extension Shard {
         where unsafe !keysRequest.pointee.isChecking && needsAgreement(keysRequest.pointee.work):
             // The write is unconfirmed, but other keys of the request may have been stored.
             unsafe keysRequest.pointee.refusal = (status, ErrorText(Self.unconfirmed).body)
-        default:
-            // After the check, each key is stored on its own. A refusal is reported only if nothing
-            // was stored so far.
-            if unsafe keysRequest.pointee.isChecking || keysRequest.pointee.kind == .read
-                || keysRequest.pointee.stored == 0
-            {
-                unsafe keysRequest.pointee.refusal = unsafe (status, Array(body))
-            }
+        case (.store, _) where unsafe !keysRequest.pointee.isChecking:
+            unsafe keysRequest.pointee.failure = unsafe (status, Array(body))
+        default: unsafe keysRequest.pointee.refusal = unsafe (status, Array(body))
         }
     }
 
@@ -345,7 +343,8 @@ extension Shard {
             line.flags.remove(.servesManyKeys)
         }
         var status = HTTPStatus.ok
-        if let refusal = unsafe keysRequest.pointee.refusal {
+        let failure = unsafe keysRequest.pointee.stored == 0 ? keysRequest.pointee.failure : nil
+        if let refusal = unsafe keysRequest.pointee.refusal ?? failure {
             status = refusal.status
             unsafe keysRequest.pointee.answer = LongText(refusal.body)
         } else if unsafe keysRequest.pointee.kind == .store {
