@@ -131,6 +131,20 @@ public struct Meaning: Sendable {
             { text in ValueText.milliseconds(text).flatMap { range.contains($0) ? $0 : nil } }, set)
     }
 
+    /// A time whose bare number means milliseconds.
+    static func milliseconds(
+        _ range: ClosedRange<Int>, _ set: @escaping @Sendable (inout Configuration, Int) -> Void
+    ) -> Meaning {
+        Meaning(
+            "MS",
+            "\(range.lowerBound) to \(range.upperBound) milliseconds, or a time with its unit, as in 1s",
+            { text in
+                (Int(text) ?? ValueText.milliseconds(text)).flatMap {
+                    range.contains($0) ? $0 : nil
+                }
+            }, set)
+    }
+
     static func choice<Choice: RawRepresentable<String> & CaseIterable & Sendable>(
         _ set: @escaping @Sendable (inout Configuration, Choice) -> Void
     ) -> Meaning {

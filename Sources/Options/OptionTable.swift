@@ -151,16 +151,18 @@ extension Option {
             default: .automatic("the node's port + 10000"),
             doc: "Where the engine listens for those of the other members."),
         Option(
-            "ttl", .cluster, .duration(500...60_000) { $0.silenceMaxMs = $1 },
+            "ttl", .cluster, .milliseconds(500...60_000) { $0.silenceMaxMs = $1 },
             default: .value("1500ms"),
             doc: "A member without a message for so long is taken for dead."),
         Option(
-            "hf", .cluster, .duration(100...1000) { $0.memberHeartbeatMs = $1 },
+            "hf", .cluster, .milliseconds(100...1000) { $0.memberHeartbeatMs = $1 },
             default: .value("300ms"), doc: "The time between a member's heartbeats."),
         Option(
             "consistency", .cluster, .choice { $0.consistency = $1 }, default: .value("eventual"),
             doc: "For private spaces, and for tables without a setting of their own."),
     ]
+
+    private static let sharedNote = " CONFIG SET changes it for the whole cluster."
 
     private static let tls: [Option] = [
         Option(
@@ -198,13 +200,16 @@ extension Option {
             default: .automatic(
                 "open to requests from this machine while it alone can reach the node and there is no "
                     + "ADMIN_PASSWORD, else closed"),
-            doc: "Who may create an account with POST /auth/NAME. Closed: only the admin."),
+            doc: "Who may create an account with POST /auth/NAME. Closed: only the admin."
+                + sharedNote),
         Option(
             "table-read", .access, .choice { $0.tableRead = $1 }, default: .value("public"),
-            doc: "Who may read tables that have no read rule of their own: docs/access.md."),
+            doc: "Who may read tables that have no read rule of their own: docs/access.md."
+                + sharedNote),
         Option(
             "table-write", .access, .choice { $0.tableWrite = $1 }, default: .value("owner"),
-            doc: "Who may write to tables that have no write rule of their own."),
+            doc: "Who may write to tables that have no write rule of their own."
+                + sharedNote),
         Option(
             "quota-keys", .access, .whole(1...1_000_000_000) { $0.quotaKeys = $1 }, default: .none,
             doc:
@@ -217,7 +222,7 @@ extension Option {
             "scripts", .access, .choice { $0.scripts = $1 }, default: .value("admin"),
             doc:
                 "Who may run Lua scripts with EVAL. admin: the admin or, without an ADMIN_PASSWORD, "
-                + "Redis clients on this machine that have not logged in."),
+                + "Redis clients on this machine that have not logged in." + sharedNote),
         Option(
             "token-keys", .access,
             .text("FILE|URL", "the path of a file or an https URL", where: isKeySource) {

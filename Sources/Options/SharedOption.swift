@@ -56,9 +56,8 @@ extension Configuration {
         var rules = saved
         for option in SharedOption.allCases where option != .consistency {
             let rule = option.rule(self[option])
-            guard isOutdated || !option.canChange && sources[option.rawValue] != nil,
-                !rules.contains(rule)
-            else { continue }
+            let isReplaced = !option.canChange && sources[option.rawValue] != nil
+            guard isOutdated || isReplaced, !rules.contains(rule) else { continue }
             rules.removeAll(where: option.isSet)
             rules.append(rule)
         }
