@@ -19,6 +19,9 @@ public struct Home: Sendable {
         /// A node that lacks changes does not ask to be the home, because the others would wait
         /// while it catches up.
         public var isCaughtUp: Bool
+        /// Some acknowledged writes of this node are not in its chain yet. A grant would not name
+        /// them, so it has to wait.
+        public var hasUnchainedWrites = false
 
         public init(living: Set<Origin>, marks: [Origin: Mark], isCaughtUp: Bool) {
             self.living = living
@@ -107,6 +110,9 @@ public struct Home: Sendable {
     /// Call once a turn, after the node has published its chain up to its mark in `outlook`.
     public mutating func tick(at now: Int64, _ outlook: Outlook) -> [Output] {
         var outputs: [Output] = []
+        if outlook.hasUnchainedWrites {
+            requests = requests.filter { outlook.living.contains($0.key) }
+        }
         if phase == .here {
             // A member that comes back may have been the home on its side of a partition.
             consulted.formIntersection(outlook.living)
@@ -114,7 +120,8 @@ public struct Home: Sendable {
             phase = .leaving
             return [.leave]
         }
-        for (origin, theirs) in requests.sorted(by: { $0.key < $1.key })
+        let grantable = outlook.hasUnchainedWrites ? [:] : requests
+        for (origin, theirs) in grantable.sorted(by: { $0.key < $1.key })
         where phase == .away || (phase == .asking && (theirs, origin) < (ticket, me)) {
             requests[origin] = nil
             grants[origin] = nil

@@ -161,7 +161,10 @@ public struct Replica: Sendable {
     private var copying: (head: CopyHead, isNewEpoch: Bool)?
 
     /// Batches end after the entry that reaches this size.
-    public var batchBytesMax = 256 << 10
+    public var batchBytesMax = Replica.fullBytes
+    /// An outbox of this size is stored at once. Otherwise the pause between two batches would
+    /// limit the rate of writes.
+    private static let fullBytes = 256 << 10
     /// A node without changes sends an empty batch this often.
     public var heartbeatMs: Int64 = 500
 
@@ -397,8 +400,9 @@ public struct Replica: Sendable {
         if inFlight == nil {
             // The first batch of an epoch is stored even if it is empty: it fences off late batches
             // of earlier epochs.
-            guard !isFenced || (!outbox.isEmpty && now - lastStoredMs >= Replica.storeEveryMs)
-            else { return }
+            let isDue =
+                now - lastStoredMs >= Replica.storeEveryMs || outboxBytes >= Replica.fullBytes
+            guard !isFenced || (!outbox.isEmpty && isDue) else { return }
             inFlight = batch(after: outboxStart)
             appendDueMs = now
         }

@@ -1,8 +1,11 @@
 """What one client of a cluster must not do to the data, to the memory and to other clients."""
 import re
-from contextlib import ExitStack, closing
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 
 from cluster_nodes import PATIENCE_S, Redis, Refusal, eventually
+from cluster_operation import members
 from cluster_promises import BRIEF, LONG, refused, same, settle
 from cluster_strong import Strong, await_majority, make_strong
 from durable_node import Connection, request
@@ -85,3 +88,70 @@ def made_up_tokens_leave_room_for_a_real_one(nodes, spare):
             http.send(request("GET", "/db9/key/k", headers=[f"X-Needletail-Token: {1 << 63}"]))
     token = nodes[0].ask("PUT", "/default/key/real", {"value": 1}, admin).headers["x-needletail-token"]
     node.expect(200, "GET", "/default/key/real", None, admin, headers=[f"X-Needletail-Token: {token}"])
+
+
+@BRIEF.append
+def changes_behind_an_open_transaction_do_not_pile_up(nodes, spare):
+    with members(2, [*spare.command[:3], "--ttl", "10s"]) as (two, one):
+        one.start(None, "--shards", "1").wait_ready()
+        two.start(one).wait_ready()
+        settle([one, two])
+        redis, before = Redis(one), peak_mib(one)
+        redis.pipeline(("HSET", "long", "a", "v" * (3 << 20), "b", 0), ("HEXPIRE", "long", 999, "FIELDS", 1, "b"))
+        script = "redis.call('SET', KEYS[1], 1) while redis.call('TIME')[1] + 0 < ARGV[1] + 0 do end"
+        with ThreadPoolExecutor(1) as pool:
+            slow, count = pool.submit(one.redis, "EVAL", script, 1, "held", int(time.time()) + 5), 0
+            while not slow.done():
+                count += 1
+                redis.pipeline(("HSET", "long", "c", count), ("SET", "gone", 1), ("DEL", "gone"),
+                               *[("SET", "short", f"{count:4000}")] * 100)
+            slow.result()
+        same(peak_mib(one) - before < 150, True)
+        same(redis("WAIT", 1, 0), 1)
+        same(Redis(two).pipeline(("HGET", "long", "c"), ("GET", "short"), ("EXISTS", "gone")),
+             [str(count), f"{count:4000}", 0])
+
+
+@LONG.append
+def a_node_that_drops_its_outbox_loses_no_update_and_confirms_nothing_early(nodes, spare):
+    with members(2, [*spare.command[:3], "--ttl", "20s"]) as (one, two):
+        one.start().wait_ready()
+        two.start(one).wait_ready()
+        settle([one, two])
+        redis, keys = Redis(one), [f"n{number}" for number in range(100)]
+        redis("SET", "big", "x" * (4 << 20))
+        redis.pipeline(("MULTI",), *[("COPY", "big", f"copy{number}") for number in range(40)], ("EXEC",))
+        eventually(lambda: "changes wait for the engine" in one.log(), "the outbox is not dropped")
+        redis.pipeline(*[("INCR", key) for key in keys])
+        with ThreadPoolExecutor(1) as pool:
+            second = pool.submit(Redis(two).pipeline, *[("INCR", key) for key in keys])
+            same((redis("WAIT", 1, 0), two.redis("EXISTS", *keys)), (1, 100))
+            same(set(second.result()), {2})
+
+
+@BRIEF.append
+def a_copy_whose_keys_are_evicted_midway_is_whole_or_absent(nodes, spare):
+    with members(1, [spare.command[0], "--eviction", "lru", "--max-memory", "32MiB"]) as (node,):
+        node.start(None, "--shards", "1").wait_ready()
+        redis, filler = Redis(node), Redis(node)
+        with ThreadPoolExecutor(1) as pool:
+            for round in range(15):
+                redis("FLUSHALL")
+                redis.pipeline(*[("RPUSH", "source", *["e" * 1000] * 1000)] * 4)
+                copy = pool.submit(redis, "COPY", "source", "target")
+                with suppress(Refusal):
+                    filler.pipeline(*[("SETRANGE", f"f{n}", 3_000_000 + 300_000 * round, "x") for n in range(6)])
+                with suppress(Refusal):
+                    copy.result()
+                same(redis("LLEN", "target") in [0, 4000], True)
+
+
+@BRIEF.append
+def a_transaction_selects_a_bounded_number_of_tables_by_name(nodes, spare):
+    redis = Redis(nodes[0])
+    redis.pipeline(("MULTI",), *[("SELECT", "flights")] * 1024)
+    try:
+        reply = redis("SELECT", "flights")
+    except Refusal as refusal:
+        reply = str(refusal)
+    same("at most 1024" in reply, True)

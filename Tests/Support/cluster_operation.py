@@ -145,6 +145,9 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
             two.kill()
             two.start(None, *flags).wait_ready()
             same(option(two, "token-issuer"), "them")
+        two.kill()
+        does_not_start(two.start(None, "--token-keys", keys + ".typo"), ".typo")
+        two.start().wait_ready()
 
 
 @LONG.append
@@ -248,3 +251,17 @@ def an_engine_with_damaged_files_is_replaced(nodes, spare):
     await_majority([second, sick])
     same(Strong(sick)("INCR", "healed"), 2)
     first.start().wait_ready()
+
+
+@LONG.append
+def a_join_without_a_majority_names_the_dead_member_and_can_be_stopped(nodes, spare):
+    with members(3, spare.command[:3]) as (one, two, three):
+        one.start().wait_ready()
+        two.start(one).wait_ready()
+        settle([one, two])
+        make_strong(one)
+        two.kill()
+        three.start(one)
+        eventually(lambda: f"start {two.host}:{two.port} again" in three.log(), "the dead member is not named")
+        three.process.terminate()
+        same(three.process.wait(20), 1)

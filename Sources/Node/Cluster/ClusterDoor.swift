@@ -24,6 +24,8 @@ struct ClusterDoor {
     private let engine: EngineSource
     /// Reused from the join, because deriving the keys is slow.
     private var keys: ClusterKeys?
+    /// The cluster's file with the flags of this start. A start that fails must not save them.
+    private var unsaved: ClusterFile?
 
     init(
         _ configuration: Configuration, nodeID: String, bound: SocketAddress, directory: String,
@@ -49,7 +51,7 @@ struct ClusterDoor {
             rules != saved
         {
             known?.rules = rules
-            try known?.write(directory)
+            unsaved = known
         }
         let cluster = try rejoinOrJoin(known)
         savedRules = (cluster ?? known)?.rules ?? []
@@ -64,10 +66,10 @@ struct ClusterDoor {
         guard let secret = configuration.clusterSecret else {
             if let known, known.membership.members.count > 1 {
                 throw SystemError(
-                    "open \(directory)", EACCES,
+                    "CLUSTER_SECRET", ENOKEY,
                     hint:
-                        "the node belongs to a cluster: set CLUSTER_SECRET, the same as the other "
-                        + "members have")
+                        "the node in \(directory) belongs to a cluster: set CLUSTER_SECRET, the same "
+                        + "as the other members have")
             }
             return nil
         }
@@ -109,11 +111,13 @@ struct ClusterDoor {
         }
     }
 
-    /// Starts the cluster's thread, or lets the first node that joins start it.
+    /// Starts the cluster's thread, or lets the first node that joins start it. Called once the
+    /// node has accepted all its options.
     func open(
         _ exchange: ClusterExchange, _ cluster: ClusterFile?, _ options: LiveOptions,
         signingKey: [UInt8]
-    ) {
+    ) throws(SystemError) {
+        try unsaved?.write(directory)
         guard let secret = configuration.clusterSecret else { return }
         let me = cluster.flatMap { $0.membership[$0.origin] }
         let host = advertisedHost(nil)

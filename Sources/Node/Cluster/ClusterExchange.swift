@@ -82,7 +82,8 @@ import Synchronization
     let waker: Waker
     /// Bytes of records and published messages that wait for the shards.
     let mergingBytes = Atomic(0)
-    /// Until when the shards may act as the home, by the monotonic clock.
+    /// The end of the lease under which the shards may run read-modify-write commands (see `Home`),
+    /// by the monotonic clock.
     let homeUntilMs = Atomic<UInt64>(0)
     /// The highest stamp of this node's own writes.
     let newestStamp = Atomic<UInt64>(0)

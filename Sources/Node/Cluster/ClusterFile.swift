@@ -41,7 +41,7 @@ struct ClusterFile: Equatable {
     var agreedStamp = Stamp(rawValue: 0)
     /// Members were removed by force, and this node may still lack records of the other survivors.
     var isRegrouping = false
-    /// The options that the members shared when this node joined.
+    /// The cluster's options. Records of CONFIG SET override them.
     var rules: [String] = []
 
     // MARK: Starting again

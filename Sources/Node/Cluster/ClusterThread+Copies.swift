@@ -99,6 +99,7 @@ extension ClusterThread {
             guard isDone else { return }
             walks[number] = nil
             replica!.repeated()
+            hasDroppedOutbox = false
         case .copy(let inbox, let next, _):
             var packer = Packer()
             packer.put(Batch.format)

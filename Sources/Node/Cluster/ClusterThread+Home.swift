@@ -39,6 +39,14 @@ extension ClusterThread {
         Set(others.filter { nowMs < doubtUntilMs || members.isAlive($0, at: nowMs) })
     }
 
+    var hasMajority: Bool { 2 * (living.count + 1) > others.count + 1 }
+
+    /// Whether this node has acknowledged writes that its chain may lack. After a restart, only a
+    /// majority lets it add them. A minority must keep working, so it does not wait for that.
+    private var hasUnchainedWrites: Bool {
+        hasDroppedOutbox || (replica?.isRepeating == true && hasMajority)
+    }
+
     /// The shards may act as the home for this long after the thread's last turn. The lease stops a
     /// process that was frozen from continuing as the home.
     private var leaseMs: UInt64 { UInt64(max(250, settings.silenceMaxMs / 2)) }
@@ -108,9 +116,10 @@ extension ClusterThread {
     /// A node that was removed from its cluster is its own home, and has no majority.
     func tendHome() {
         let living = living
-        let outlook = Home.Outlook(
+        var outlook = Home.Outlook(
             living: replica == nil ? [] : living, marks: replica?.marks ?? [:],
             isCaughtUp: replica?.isCaughtUp(with: living) ?? true)
+        outlook.hasUnchainedWrites = hasUnchainedWrites
         for output in home.tick(at: nowMs, outlook) {
             switch output {
             case .send(let note, let origin): send(note, to: origin)
@@ -137,9 +146,7 @@ extension ClusterThread {
     func begin(_ wait: ReceiptWait) {
         let endMs = nowMs + wait.timeoutMs
         setBarrier(.sent) { thread in
-            // Held-back changes are not in the chain yet, so no member can acknowledge them.
-            let end = thread.isHoldingBack ? nil : thread.replica?.end
-            thread.receiptWaits.append((wait, end ?? Mark(.max, .max), endMs))
+            thread.receiptWaits.append((wait, nil, endMs))
             thread.checkDueMs = 0
         }
     }
@@ -148,7 +155,11 @@ extension ClusterThread {
         guard !receiptWaits.isEmpty else { return }
         let (others, living) = (others, living)
         var wanted: [Origin: Mark] = [:]
+        for place in receiptWaits.indices where !hasUnchainedWrites {
+            receiptWaits[place].mark = receiptWaits[place].mark ?? replica?.end
+        }
         receiptWaits = receiptWaits.filter { wait, mark, endMs in
+            let mark = mark ?? Mark(.max, .max)
             let missing = others.filter { receipts[$0] ?? Mark(0, 0) < mark }
             let count = others.count - missing.count
             let isEnough =

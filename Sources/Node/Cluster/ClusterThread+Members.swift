@@ -58,9 +58,10 @@ extension ClusterThread {
                 .refused(
                     "the clocks of the two machines differ by \(drift / 1000) s: set them right"))
         }
-        if let rule = settings.rules().first(where: { !request.rules.contains($0) }) {
+        // The options are not named, because the URL of `--token-keys` may hold a password.
+        guard settings.rules().allSatisfy(request.rules.contains) else {
             return answer(
-                request, .wait("the cluster now runs with \(rule)"))
+                request, .wait("the cluster's options have changed, or this node needs an update"))
         }
         join(request)
     }
@@ -80,7 +81,9 @@ extension ClusterThread {
         }
         guard replica != nil else { return found(with: request) }
         guard isConnected, providedFor > 0 || ledger.next.membersSequence > 0 else {
-            return answer(request, .wait("the cluster's engine has no leader yet"))
+            let why =
+                hasMajority ? "the cluster's engine has no leader yet" : whyMembersCannotChange
+            return answer(request, .wait(why))
         }
         guard regrouping == nil, !ledger.next.isRegrouping else {
             return answer(request, .wait("the members regroup after CLUSTER FORGET with FORCE"))
@@ -165,8 +168,17 @@ extension ClusterThread {
             if let new = membership.members.last { admit(new, request) }
         case .refused, .unknown:
             readMembers()
-            if let request { answer(request, .wait("another member changes at the same time")) }
+            if let request { answer(request, .wait(whyMembersCannotChange)) }
         }
+    }
+
+    private var whyMembersCannotChange: String {
+        if hasMajority {
+            return "the engines elect a leader, or another node joins at the same time"
+        }
+        let dead = Set(others).subtracting(living).sorted()
+            .compactMap { ledger.next.membership[$0]?.address }
+        return "a join needs a majority: start \(dead.joined(separator: ", ")) again"
     }
 
     /// Removes a member that is gone for good. Called repeatedly, because the engine may have no

@@ -102,7 +102,7 @@ extension ClusterThread {
     private func beginRound() {
         // Without a majority, start no round. Clients can then get a definite error: nothing was
         // changed.
-        guard let since = strong.waitingSince, 2 * (living.count + 1) > others.count + 1,
+        guard let since = strong.waitingSince, hasMajority,
             regrouping == nil, !ledger.next.isRegrouping,
             strong.round.map({ $0.drafts.count == exchange.shardCount }) ?? true
         else { return }

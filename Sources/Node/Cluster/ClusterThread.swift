@@ -81,7 +81,9 @@ final class ClusterThread {
     /// Local changes from before this epoch must be read from the shards and sent again.
     private var isRepeatDue = false
     /// New changes do not enter the outbox. They will be read from the shards later.
-    private(set) var isHoldingBack = false
+    private var isHoldingBack = false
+    /// The outbox was dropped, and the scan that reads those changes again has not ended.
+    var hasDroppedOutbox = false
     /// The size limit for changes that wait for the engine.
     private static let outboxBytesMax = 64 << 20
 
@@ -101,7 +103,8 @@ final class ClusterThread {
     var barriers: [UInt64: (left: Int, next: (ClusterThread) -> Void)] = [:]
     /// How far each member has applied this node's chain.
     var receipts: [Origin: Mark] = [:]
-    var receiptWaits: [(wait: ReceiptWait, mark: Mark, endMs: Int64)] = []
+    /// A mark is nil until the chain has all writes that its client waits for.
+    var receiptWaits: [(wait: ReceiptWait, mark: Mark?, endMs: Int64)] = []
     var checkDueMs: Int64 = 0
     var inquiries: [UInt64: Inquiry] = [:]
 
@@ -244,6 +247,8 @@ final class ClusterThread {
         ledger.next.last = replica!.end
         beginEpoch()
         isHoldingBack = true
+        hasDroppedOutbox = true
+        for place in receiptWaits.indices { receiptWaits[place].mark = nil }
         log.warn(
             "changes wait for the engine",
             ("hint", "other nodes get them once a majority of the members is there"))

@@ -15,7 +15,7 @@ struct Joining {
 
     /// How long to keep trying while the member is unreachable or its cluster has no leader.
     private static let patienceMs: UInt64 = 60_000
-    private static let pauseMs: useconds_t = 300_000
+    private static let pauseMs: UInt64 = 300
 
     /// Joins the cluster and saves its details. `describe` returns this node's advertised details.
     /// Its address may be the local address of the connection to the member.
@@ -35,7 +35,9 @@ struct Joining {
             }
             if reason != why { log.info("joining", ("member", "\(member)"), ("waits", reason)) }
             why = reason
-            usleep(Self.pauseMs)
+            if Signals().wait(timeoutMs: Self.pauseMs) != nil {
+                throw SystemError("join \(member)", EINTR, hint: "stopped while it waited: \(why)")
+            }
         }
         throw SystemError("join \(member)", ETIMEDOUT, hint: why)
     }

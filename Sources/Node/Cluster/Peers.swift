@@ -1,17 +1,6 @@
 import Cluster
 import Keyspace
 
-struct RecordName: Hashable {
-    var table: TableNumber
-    var key: [UInt8]
-
-    /// Hashes the key in one call. `Array` would hash its bytes one by one.
-    func hash(into hasher: inout Hasher) {
-        hasher.combine(table)
-        unsafe key.withUnsafeBytes { unsafe hasher.combine(bytes: $0) }
-    }
-}
-
 /// This shard's replication state: its changes to send to other nodes, and their changes to merge.
 @safe struct Peers: ~Copyable {
     /// A record of this size or more is replicated as splices (partial updates), or whole at most
@@ -20,17 +9,20 @@ struct RecordName: Hashable {
     static let lateMs: UInt64 = 100
     /// All spliced records must fit in one `askVersions` message.
     static let splicedMax = 4096
+    /// The limit for changes that wait for the commit point, as they do behind a long transaction.
+    /// Beyond it, a shard remembers only the names of the records that are written.
+    static let unsafeBytesMax = 16 << 20
     /// How long a shard may merge in one turn.
     static let mergeNsMax: UInt64 = 500_000
-    /// The size and time limits for one slice of a scan or a delivery.
+    /// The size and time limits for one slice of a scan or a transfer.
     static let sliceBytes = 256 << 10
     static let sliceNsMax: UInt64 = 500_000
 
-    /// A flush is done when this many changes are sent and the deliveries up to this one have
+    /// A flush is done when this many changes are sent and the transfers up to this one have
     /// ended.
     struct Flush {
         var changeCount: UInt64 = 0
-        var delivery: UInt64 = 0
+        var transfer: UInt64 = 0
     }
 
     struct Sync {
@@ -62,17 +54,18 @@ struct RecordName: Hashable {
     var changes: [Entry] = []
     /// Changes of earlier turns that are not committed yet. Each group has the log position of its
     /// last change.
-    var unsafeChanges: [(position: CommitPosition, entries: [Entry])] = []
+    var unsafeChanges: [(position: CommitPosition, entries: [Entry], bytes: Int)] = []
+    var unsafeBytes = 0
     /// This turn has queued changes for the cluster thread and has not woken it yet.
     var hasQueued = false
-    /// Long records that are due to be sent whole, by the hash of their key.
+    /// Records that are due to be sent whole, by the hash of their key.
     var late: [UInt64: RecordName] = [:]
     var lateDueMs: UInt64 = 0
     /// Records that were sent as splices since the last flush.
     var spliced: [UInt64: RecordName] = [:]
-    /// Deliveries of long records that are in progress, oldest first.
-    var deliveries: [Delivery] = []
-    var lastDelivery: UInt64 = 0
+    /// Transfers of long records that are in progress, oldest first.
+    var transfers: [Transfer] = []
+    var lastTransfer: UInt64 = 0
     /// The number of changes sent to the cluster thread, and the total including pending changes.
     var sentCount: UInt64 = 0
     var notedCount: UInt64 {
@@ -102,9 +95,10 @@ struct RecordName: Hashable {
 
     init(_ exchange: ClusterExchange) { self.exchange = exchange }
 
-    var isSendingWhole: Bool { deliveries.contains { $0.step == .sendWhole } }
+    var isBacklogged: Bool { unsafeBytes > Self.unsafeBytesMax }
+    var isSendingWhole: Bool { transfers.contains { $0.step == .sendWhole } }
 
     func isDone(_ flush: Flush) -> Bool {
-        sentCount >= flush.changeCount && deliveries.first?.number ?? .max > flush.delivery
+        sentCount >= flush.changeCount && transfers.first?.number ?? .max > flush.transfer
     }
 }

@@ -16,7 +16,7 @@ extension Shard {
             if !store.peers.parcels.isEmpty {
                 return max(store.peers.retryMs, turn.nowMs)
             }
-            if store.peers.isSendingWhole { return turn.nowMs }
+            if store.peers.isSendingWhole { return turn.nowMs + (store.peers.isBacklogged ? 1 : 0) }
             if !store.peers.gate.barriers.isEmpty { return turn.nowMs + 1 }
             if !store.peers.late.isEmpty { return store.peers.lateDueMs }
             return store.peers.requests.isEmpty ? nil : store.peers.requests[0].endMs

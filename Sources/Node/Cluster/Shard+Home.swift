@@ -208,7 +208,7 @@ extension Shard {
             else { return false }
             condition = .sent(flushChanges())
             sendSafeChanges()
-            tendDeliveries()
+            tendTransfers()
             return isMet(&condition)
         case .sent(let flush): return store.peers.isDone(flush)
         case .synced(let position, _):

@@ -21,6 +21,8 @@ extension Shard {
         if change.stamp.origin == store.peers.origin {
             store.peers.exchange.newestStamp.max(change.stamp.rawValue, ordering: .relaxed)
         }
+        // A deletion is never delayed, because its tombstone may be gone before a later transfer.
+        if change.kind == .updated, store.peers.isBacklogged { return shareLate(change) }
         if change.kind == .updated, change.record.valueCount >= Peers.longBytesMin {
             return shareLong(change)
         }
@@ -38,27 +40,29 @@ extension Shard {
 
     private mutating func shareLong(_ change: Change) {
         let hash = unsafe store.keyspace.hashing.hash(change.table, change.record.key)
-        let name = unsafe RecordName(table: change.table, key: Array(change.record.key))
         let isSplice = change.position == store.keyspace.spliced.position
         // A record in `late` cannot be sent as a splice, because the members lack its previous
         // version.
         guard isSplice, store.peers.late[hash] == nil, !change.record.hasExpiringFields,
             unsafe store.keyspace.spliced.splice.inserted.count < change.record.valueCount,
             store.peers.spliced.count < Peers.splicedMax || store.peers.spliced[hash] != nil
-        else {
-            if store.peers.late.isEmpty, store.peers.lateDueMs < turn.nowMs {
-                store.peers.lateDueMs = turn.nowMs
-            }
-            store.peers.late[hash] = name
-            store.peers.spliced[hash] = nil
-            return
-        }
+        else { return shareLate(change) }
         var record = logRecord(of: change)
         record.narrow(to: store.keyspace.spliced)
         var entry = Entry(key: [], value: record.travelling, stamp: change.stamp)
         entry.isSplice = true
         store.peers.changes.append(entry)
-        store.peers.spliced[hash] = name
+        store.peers.spliced[hash] = RecordName(of: change)
+    }
+
+    /// Notes the record's name. A later transfer sends the state that the record has then.
+    private mutating func shareLate(_ change: Change) {
+        let hash = unsafe store.keyspace.hashing.hash(change.table, change.record.key)
+        if store.peers.late.isEmpty, store.peers.lateDueMs < turn.nowMs {
+            store.peers.lateDueMs = turn.nowMs
+        }
+        store.peers.late[hash] = RecordName(of: change)
+        store.peers.spliced[hash] = nil
     }
 
     /// Encodes a record's current state for replication.
@@ -88,7 +92,7 @@ extension Shard {
     /// stay on the other nodes.
     mutating func entry(of name: RecordName, withValue: Bool = true) -> Entry? {
         guard let record = lastVersion(of: name) else { return nil }
-        if Int(record.table) >= store.tables.count { store.registry.update(&store.tables) }
+        store.learn(record.table)
         return Self.entry(
             of: record, store.tables, store.owners, store.contentTypes, withValue: withValue)
     }
@@ -100,10 +104,10 @@ extension Shard {
         } else if !store.peers.late.isEmpty, turn.nowMs >= store.peers.lateDueMs,
             !store.peers.isSendingWhole
         {
-            deliverLate()
+            transferLate()
         }
         sendSafeChanges()
-        if !store.peers.deliveries.isEmpty { tendDeliveries() }
+        if !store.peers.transfers.isEmpty { tendTransfers() }
         answerSyncs()
         if !store.peers.gate.barriers.isEmpty { passBarriers() }
     }
@@ -111,13 +115,16 @@ extension Shard {
     mutating func sendSafeChanges() {
         let limit = deliverable
         if !store.peers.changes.isEmpty {
-            store.peers.unsafeChanges.append((store.keyspace.position, store.peers.changes))
+            let bytes = store.peers.changes.reduce(0) { $0 + $1.value.count }
+            store.peers.unsafeChanges.append((store.keyspace.position, store.peers.changes, bytes))
+            store.peers.unsafeBytes += bytes
             store.peers.changes = []
         }
         while let first = store.peers.unsafeChanges.first, first.position <= limit {
             store.peers.exchange.queue(.changed(first.entries))
             store.peers.hasQueued = true
             store.peers.sentCount += UInt64(first.entries.count)
+            store.peers.unsafeBytes -= first.bytes
             store.peers.unsafeChanges.removeFirst()
         }
     }

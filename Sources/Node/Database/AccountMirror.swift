@@ -73,7 +73,7 @@ struct AccountMirror {
             if known == key { return credentials.keys.noteUse(of: id, atMs: known.lastUsedAtMs) }
             credentials.keys.remove(id)
             credentials.ends.end(key: id)
-            // The key's streams must end at once, even on a sleeping shard.
+            // Event streams that use a revoked API key must end at once, even on a sleeping shard.
             for waker in shardWakers { waker.wake() }
         }
         if let key { credentials.keys.adopt(key) }

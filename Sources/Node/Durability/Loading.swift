@@ -468,8 +468,7 @@ struct Loading {
                 return
             }
             if unsafe key.elementsEqual(KeyEventClasses.storedName) {
-                loader.keyEvents = unsafe KeyEventClasses(
-                    String(decoding: value.dropFirst().dropLast(), as: UTF8.self))
+                loader.keyEvents = unsafe KeyEventClasses(StoredSetting.text(value))
                 return
             }
             if let (option, value) = unsafe SharedOption.stored(key, value) {

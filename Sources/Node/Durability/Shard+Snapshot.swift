@@ -189,7 +189,7 @@ extension Shard {
         // After a restart, other nodes must learn which keys an unfinished clearing has deleted.
         let withCleared = isInCluster
         let isMore = store.keyspace.walk(&cursor, withCleared: withCleared) { record in
-            // Another shard may have made the table since.
+            // As `store.learn` does, which cannot be called while the keyspace is borrowed.
             if Int(record.table) >= store.tables.count { store.registry.update(&store.tables) }
             let info = store.tables[record.table]
             let owner = owners.identifier(of: record.owner.rawValue)

@@ -4,7 +4,8 @@ import Wire
 @safe struct HTTPState: ~Copyable {
     /// The head of the request that is being served.
     let head: UnsafeMutablePointer<HTTPRequestHead>
-    /// Caches for the fast path of GET: parsed heads, their senders, and the last table and owner.
+    /// Caches for the fast path of GET: parsed request heads, the users whose tokens they carry, and
+    /// the table and the owner of the last record that was read.
     var heads = HTTPHeadMemo()
     var callers = SectionCallers()
     var plainTable = PlainTable()

@@ -81,7 +81,7 @@ import Wire
     private(set) var number = UInt32.max
     private(set) var name = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
 
-    /// False: the name needs escapes.
+    /// Caches an owner's name for replies. False: the name needs JSON escapes, and is not cached.
     mutating func remember(_ number: UInt32, _ owners: OwnerNumbers) -> Bool {
         let name = unsafe owners.name(of: number)
         guard name.count > 0, unsafe LooseText.isWord(name) else { return false }

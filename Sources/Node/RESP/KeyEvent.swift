@@ -116,13 +116,7 @@ extension Shard {
     mutating func setNotifiedEvents(_ text: String) -> Bool {
         guard let classes = KeyEventClasses(text) else { return false }
         unsafe state.pointee.keyEvents.store(classes.rawValue, ordering: .relaxed)
-        unsafe KeyEventClasses.storedName.withUnsafeBytes { name in
-            unsafe Array("\"\(classes.text)\"".utf8).withUnsafeBytes { value in
-                _ = unsafe store(
-                    name, value, in: ReservedTable.settings, onlyNew: false,
-                    ticket: PendingReplies.noTicket)
-            }
-        }
+        _ = storeSetting(KeyEventClasses.storedName, classes.text, ticket: PendingReplies.noTicket)
         return true
     }
 
@@ -140,7 +134,7 @@ extension Shard {
         let chosen = unsafe KeyEventClasses(
             rawValue: state.pointee.keyEvents.load(ordering: .relaxed))
         // Key names in a user's private space must not be revealed to others.
-        guard !chosen.isDisjoint(with: event.classes), let database = selector(of: table),
+        guard !chosen.isDisjoint(with: event.classes), let database = selectArgument(of: table),
             store.tables[table].space == .shared
         else { return }
         let key = unsafe Array(key)

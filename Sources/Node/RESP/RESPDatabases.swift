@@ -23,8 +23,8 @@ extension Shard {
 
     /// The table that SELECT's argument means. Selecting gives no rights: each command checks the
     /// table's rules. A missing table is created if a write over HTTP could create it.
-    mutating func selection(
-        _ word: UnsafeRawBufferPointer, _ context: RESPContext, mayCreate: Bool = true
+    mutating func table(
+        selectedBy word: UnsafeRawBufferPointer, _ context: RESPContext, mayCreate: Bool = true
     ) -> Selection {
         guard unsafe RESPDatabases.isName(word) else {
             guard let number = unsafe RESPNumber.integer(word) else {
@@ -54,8 +54,8 @@ extension Shard {
     }
 
     /// The word that selects a table: its database's number, or else its name. nil: there is none.
-    mutating func selector(of table: TableNumber) -> String? {
-        if Int(table) >= store.tables.count { store.registry.update(&store.tables) }
+    mutating func selectArgument(of table: TableNumber) -> String? {
+        store.learn(table)
         guard table >= ReservedTable.count, let name = unsafe store.tables.name(table),
             unsafe RESPDatabases.isName(name)
         else { return nil }
@@ -70,18 +70,17 @@ extension Shard {
         if unsafe state.pointee.desk.hasSelectedByName.load(ordering: .sequentiallyConsistent) {
             return table >= ReservedTable.count && space(of: table) == .shared
         }
-        return space(of: table) == .shared && selector(of: table).flatMap { Int($0) } != nil
+        return space(of: table) == .shared && selectArgument(of: table).flatMap { Int($0) } != nil
     }
 
     private mutating func space(of table: TableNumber) -> Space {
-        // Another shard may have made the table since.
-        if Int(table) >= store.tables.count { store.registry.update(&store.tables) }
+        store.learn(table)
         return store.tables[table].space
     }
 
-    /// The table of a database, created if needed; nil: there is no such database. `beside` is a
-    /// table that the client uses now: a client that logged in with an API key stays in its own
-    /// space.
+    /// The table of a database, created if needed; nil: there is no such database. The database is
+    /// looked up in the space of `beside`, the client's current table. So a client with an API key
+    /// stays in its private space.
     mutating func databaseTable(_ database: Int64, beside: TableNumber? = nil) -> TableNumber? {
         guard database >= 0, database < Int64(RESPDatabases.count) else { return nil }
         var name = Tables.databaseName(database)

@@ -175,20 +175,30 @@ enum PartStep: UInt8 {
         var facts: CommandFacts
         var context: RESPContext
         var offset: Int
+        /// The index in `fullBlocks`; their count stands for `words`.
+        var block = 0
     }
+
+    /// A block grows by doubling up to this size. Copying a larger one would hold up the shard.
+    private static let blockBytesMax = 1 << 20
 
     var entries: [Entry] = []
     /// A command was refused while queueing, so EXEC refuses the whole transaction.
     var isBroken = false
+    /// How many SELECT commands name a table. EXEC looks them all up in one turn.
+    var selectsByName = 0
+    static let selectsByNameMax = 1024
     /// Counts the queue as client memory if the client controls its length; nil: not counted.
     private let held: HeldBytes?
+    /// The packed commands: the block that is being filled, and the earlier ones.
     private var words: [UInt64] = []
+    private var fullBlocks: [[UInt64]] = []
     /// The queue's only command, if it was adopted and not packed.
     private var adopted: ArrivingCommand? = nil
 
     init(heldBy held: HeldBytes? = nil) { self.held = held }
 
-    var bytes: Int { words.count * 8 }
+    private(set) var bytes = 0
 
     /// Whether any queued command may write.
     var writes: Bool {
@@ -206,12 +216,18 @@ enum PartStep: UInt8 {
         let size = command.packedBytes + MemoryLayout<Entry>.stride
         // Reserves twice the size, because the array grows by doubling.
         if let held, !held.grow(by: 2 * size) { return false }
+        if !words.isEmpty, 8 * words.count + command.packedBytes > Self.blockBytesMax {
+            fullBlocks.append(words)
+            words = []
+        }
+        bytes += command.packedBytes
         let offset = words.count
         words.append(contentsOf: repeatElement(0, count: command.packedBytes / 8))
         unsafe words.withUnsafeMutableBytes { room in
             unsafe command.pack(to: room.baseAddress.unsafelyUnwrapped + offset * 8)
         }
-        entries.append(Entry(facts: facts, context: context, offset: offset * 8))
+        entries.append(
+            Entry(facts: facts, context: context, offset: offset * 8, block: fullBlocks.count))
         return true
     }
 
@@ -236,7 +252,9 @@ enum PartStep: UInt8 {
     /// Passes the words of a queued command to `body`. They are valid only during the call.
     func withWords<Answer>(_ number: Int, _ body: (RESPWords) -> Answer) -> Answer {
         if let adopted { return withExtendedLifetime(adopted) { body(adopted.words) } }
-        return unsafe words.withUnsafeBytes { room in
+        let place = entries[number].block
+        let block = place < fullBlocks.count ? fullBlocks[place] : words
+        return unsafe block.withUnsafeBytes { room in
             body(
                 unsafe RESPWords(
                     packed: room.baseAddress.unsafelyUnwrapped + entries[number].offset))

@@ -122,7 +122,7 @@ extension Shard {
         }
         text += " flags=\(flags.isEmpty ? "N" : flags)"
         // Client libraries read `db` as a number.
-        let selected = unsafe selector(of: session.pointee.context.table) ?? "0"
+        let selected = unsafe selectArgument(of: session.pointee.context.table) ?? "0"
         text += Int(selected) == nil ? " db=-1 table=\(selected)" : " db=\(selected)"
         text += " sub=\(unsafe session.pointee.channels.count)"
         text += " psub=\(unsafe session.pointee.patterns.count)"

@@ -1,3 +1,4 @@
+import Glibc
 import Keyspace
 import Machine
 import Wire
@@ -277,6 +278,13 @@ extension Shard {
 }
 
 extension UnsafeRawBufferPointer {
+    @inline(__always)
+    func isSame(as other: UnsafeRawBufferPointer) -> Bool {
+        guard count == other.count else { return false }
+        guard let one = baseAddress, let two = other.baseAddress, count > 0 else { return true }
+        return unsafe memcmp(one, two, count) == 0
+    }
+
     /// Whether the word is this option, in upper or lower case. `option` must be in lower case.
     @inline(__always)
     func isOption(_ option: StaticString) -> Bool {

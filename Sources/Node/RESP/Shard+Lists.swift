@@ -1,4 +1,3 @@
-import Glibc
 import Keyspace
 import Machine
 import Wire
@@ -254,14 +253,5 @@ extension Shard {
             return nil
         }
         return (list, Int(start)..<(Int(stop) + 1))
-    }
-}
-
-extension UnsafeRawBufferPointer {
-    @inline(__always)
-    func isSame(as other: UnsafeRawBufferPointer) -> Bool {
-        guard count == other.count else { return false }
-        guard let one = baseAddress, let two = other.baseAddress, count > 0 else { return true }
-        return unsafe memcmp(one, two, count) == 0
     }
 }

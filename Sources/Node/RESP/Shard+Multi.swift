@@ -52,6 +52,14 @@ extension Shard {
                 unsafe state.pointee.out.error("ERR Command not allowed inside a transaction")
                 return true
             }
+        case .select where unsafe RESPDatabases.isName(words[1]):
+            unsafe session.pointee.queue?.selectsByName += 1
+            if unsafe session.pointee.queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
+                unsafe session.pointee.queue?.isBroken = true
+                unsafe state.pointee.out.error(
+                    "ERR a transaction selects at most 1024 tables by name")
+                return true
+            }
         default: break
         }
         dropUnusedTexts(for: 2 * words.packedBytes)
@@ -261,7 +269,7 @@ extension Shard {
         for number in queue.entries.indices {
             queue.entries[number].context = context
             guard queue.entries[number].facts.command == .select else { continue }
-            let selected = queue.withWords(number) { unsafe selection($0[1], context) }
+            let selected = queue.withWords(number) { unsafe table(selectedBy: $0[1], context) }
             if case .table(let table) = selected { context.table = table }
         }
     }

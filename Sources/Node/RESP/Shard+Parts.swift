@@ -241,7 +241,8 @@ extension Shard {
         return unsafe answered(transaction, number, reply)
     }
 
-    /// Gives every shard a part with the words at these positions. Step 1 handles their replies.
+    /// Prepares one request for each shard, made of the command's arguments at these positions.
+    /// The transaction's next step handles the replies.
     private func addressEveryShard(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, words: [Int]
     ) {

@@ -36,7 +36,7 @@ extension Shard {
         _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
-        switch unsafe selection(words[1], session.pointee.context) {
+        switch unsafe table(selectedBy: words[1], session.pointee.context) {
         case .refused(let why): out.error(why)
         case .table(let table):
             unsafe session.pointee.context.table = table

@@ -84,7 +84,6 @@ extension SharedOption {
         guard name.first == UInt8(ascii: "_"),
             let option = allCases.first(where: { $0.canChange && $0.storedName == name })
         else { return nil }
-        let quoted = unsafe Array(value)
-        return (option, String(decoding: quoted.dropFirst().dropLast(), as: UTF8.self))
+        return (option, unsafe StoredSetting.text(value))
     }
 }

@@ -180,7 +180,7 @@ public enum Node {
         }
         try database?.start()
         unsafe state.pointee.wakeAll()
-        door.open(exchange, cluster, options, signingKey: accounts.jwtKey)
+        try door.open(exchange, cluster, options, signingKey: accounts.jwtKey)
         logWhoGetsIn(settings, options, bound: bound, directory: directory.path, log)
         log.info("listening", ("addr", bound), ("open", homePage(at: bound)))
         if let respListener { log.info("listening for RESP", ("addr", respListener.text)) }

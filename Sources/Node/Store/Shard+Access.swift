@@ -68,8 +68,7 @@ import Wire
 extension Shard {
     @inline(__always)
     mutating func rules(of table: TableNumber) -> TableRules {
-        // Another shard may have made the table since.
-        if Int(table) >= store.tables.count { store.registry.update(&store.tables) }
+        store.learn(table)
         return store.tables[table].rules
     }
 

@@ -44,7 +44,7 @@ extension Shard {
     /// Updates `ownSpaceKeys` after a record was added or removed.
     @inline(never)
     private mutating func countOwnSpace(_ change: Change) {
-        if Int(change.table) >= store.tables.count { store.registry.update(&store.tables) }
+        store.learn(change.table)
         guard store.tables[change.table].space != .shared else { return }
         store.ownSpaceKeys = max(0, store.ownSpaceKeys + (change.kind == .updated ? 1 : -1))
     }
@@ -75,8 +75,7 @@ extension Shard {
     /// Converts a change to a log record, replacing the keyspace's numbers with names.
     @inline(__always)
     mutating func logRecord(of change: Change) -> LogRecord {
-        // Another shard may have made the table since.
-        if Int(change.table) >= store.tables.count { store.registry.update(&store.tables) }
+        store.learn(change.table)
         let info = store.tables[change.table]
         let owner = store.owners.identifier(of: change.record.owner.rawValue)
         let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)

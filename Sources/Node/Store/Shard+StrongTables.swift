@@ -5,7 +5,7 @@ import Keyspace
 extension Shard {
     /// The table's own setting, or else `--consistency`.
     mutating func consistency(of table: TableNumber) -> TableConsistency {
-        if Int(table) >= store.tables.count { store.registry.update(&store.tables) }
+        store.learn(table)
         let own = store.tables[table].consistency
         guard own == .inherited else { return own }
         return settings.isStrongByDefault && table >= ReservedTable.count ? .strong : .eventual

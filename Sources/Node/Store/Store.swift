@@ -55,4 +55,10 @@ import Machine
         owners = start.owners
         contentTypes = start.contentTypes
     }
+
+    /// Makes sure that `tables` has this table. Another shard may have just created it.
+    @inline(__always)
+    mutating func learn(_ table: TableNumber) {
+        if Int(table) >= tables.count { registry.update(&tables) }
+    }
 }

@@ -39,7 +39,7 @@ extension Shard {
         _ change: Change, _ hash: UInt64, _ interest: InterestIndex.Interest, skipped: UInt32
     ) {
         let key = unsafe change.record.key
-        if Int(change.table) >= store.tables.count { store.registry.update(&store.tables) }
+        store.learn(change.table)
         var text = unsafe EventText(
             change.kind, table: tableName(change.table), record: change.record,
             owner: store.owners.name(of: change.record.owner.rawValue), version: change.version)
@@ -320,7 +320,7 @@ extension Shard {
                 connection: ask.connection, stream: ask.stream, subscription: ask.subscription,
                 serial: ask.serial, from: UInt16(truncatingIfNeeded: number), missing: ask.missing,
                 isOfKey: ask.isOfKey, seq: streams.publisher.recent.lastSeq))
-        if Int(ask.table) >= store.tables.count { store.registry.update(&store.tables) }
+        store.learn(ask.table)
         var last = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let hasRoom: Bool
         switch ask.missing {

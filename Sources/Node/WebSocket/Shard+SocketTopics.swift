@@ -173,8 +173,7 @@ extension Shard {
             && known.bytes.elementsEqual(topic.bytes)
     }
 
-    /// Drops a subscription. Answers to its pending requests will be ignored. It may have been the
-    /// last subscription that its stream waited for.
+    /// Drops a subscription. Answers to its pending requests will be ignored.
     private mutating func forget(_ listener: UInt32, _ stream: UnsafeMutablePointer<Stream>) {
         let subscription = unsafe streams.audience.topics.subscription(listener)
         let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)

@@ -32,10 +32,10 @@ extension Shard {
     /// Why a CONFIG SET that did not reach `changeOption` cannot set this value.
     func optionRefusal(_ option: SharedOption, _ value: String) -> String {
         if option == .consistency {
-            return "tables with records cannot change it: set it for an empty one with PUT /TABLE"
+            return "it is fixed at the first start; PUT /TABLE makes one empty table strong"
         }
         guard option.canChange else {
-            return "a node reads it only at its start: restart each node with the new flag"
+            return "a node reads it at its start: restart each node once with all --token-* flags"
         }
         guard option.choices.contains(value.lowercased()) else {
             return "argument(s) must be one of the following: "
@@ -70,12 +70,9 @@ extension Shard {
         guard let place = mail.pending.place(of: ticket) else { return }
         unsafe mail.pending.places[Int(place)].recipient = .option(change)
         holdHome()
-        let isPosted = unsafe change.option.storedName.withUnsafeBytes { name in
-            unsafe Array("\"\(change.value)\"".utf8).withUnsafeBytes {
-                unsafe store(name, $0, in: ReservedTable.settings, onlyNew: false, ticket: ticket)
-            }
+        if !storeSetting(change.option.storedName, change.value, ticket: ticket) {
+            optionStored(ticket, change, at: nil)
         }
-        if !isPosted { optionStored(ticket, change, at: nil) }
     }
 
     /// Applies a stored option and replies to the client. `stamp` is the stored record's; nil: the

@@ -3,9 +3,11 @@ import Journal
 import Keyspace
 
 /// A set of long records that must reach every member.
-struct Delivery {
+struct Transfer {
     var number: UInt64
+    /// The records that are still to be sent. `order` also has those that another transfer has sent.
     var names: Set<RecordName>
+    var order: [RecordName]
     var step: Step
 
     enum Step: Equatable {
@@ -14,7 +16,7 @@ struct Delivery {
         case ask([Entry], sentCount: UInt64)
         case awaitAnswer
         case sendWhole
-        /// The delivery ends once `sentCount` changes have been sent.
+        /// The transfer ends once `sentCount` changes have been sent.
         case end(sentCount: UInt64)
     }
 }
@@ -26,42 +28,47 @@ extension Shard {
     /// Up to this size, records are sent without asking first. Asking costs each member a sync.
     private static var unaskedBytesMax: Int { 64 << 10 }
 
-    // MARK: Delivering
+    /// What finding a record counts for in a slice, so that many short ones do not make a long turn.
+    private static var lookupBytes: Int { 512 }
 
-    /// Starts to deliver all long records that were delayed or sent as splices.
+    // MARK: Sending
+
+    /// Starts to send all long records that were delayed or sent as splices.
     mutating func flushChanges() -> Peers.Flush {
-        if !store.peers.late.isEmpty { deliverLate() }
-        if !store.peers.spliced.isEmpty { deliverSpliced() }
-        return Peers.Flush(changeCount: store.peers.notedCount, delivery: store.peers.lastDelivery)
+        if !store.peers.late.isEmpty { transferLate() }
+        if !store.peers.spliced.isEmpty { transferSpliced() }
+        return Peers.Flush(changeCount: store.peers.notedCount, transfer: store.peers.lastTransfer)
     }
 
-    mutating func deliverLate() {
-        beginDelivery(of: Set(store.peers.late.values), with: .sendWhole)
-        store.peers.late.removeAll(keepingCapacity: true)
+    mutating func transferLate() {
+        beginTransfer(of: Set(store.peers.late.values), with: .sendWhole)
+        store.peers.late = [:]
         store.peers.lateDueMs = turn.nowMs + Peers.lateMs
     }
 
-    private mutating func deliverSpliced() {
+    private mutating func transferSpliced() {
         let names = Set(store.peers.spliced.values)
         store.peers.spliced = [:]
         let bytes = names.reduce(0) { $0 + (lastVersion(of: $1)?.valueCount ?? 0) }
         guard bytes > Self.unaskedBytesMax, !acceptsNoMoreRequests else {
-            return beginDelivery(of: names, with: .sendWhole)
+            return beginTransfer(of: names, with: .sendWhole)
         }
         let versions = names.compactMap { entry(of: $0, withValue: false) }
-        beginDelivery(of: names, with: .ask(versions, sentCount: store.peers.notedCount))
+        beginTransfer(of: names, with: .ask(versions, sentCount: store.peers.notedCount))
     }
 
-    private mutating func beginDelivery(of names: Set<RecordName>, with step: Delivery.Step) {
-        store.peers.lastDelivery += 1
-        let delivery = Delivery(number: store.peers.lastDelivery, names: names, step: step)
-        store.peers.deliveries.append(delivery)
+    private mutating func beginTransfer(of names: Set<RecordName>, with step: Transfer.Step) {
+        store.peers.lastTransfer += 1
+        let transfer = Transfer(
+            number: store.peers.lastTransfer, names: names, order: Array(names), step: step)
+        store.peers.transfers.append(transfer)
     }
 
-    mutating func tendDeliveries() {
-        var room = acceptsNoMoreRequests ? Int.max : Peers.sliceBytes
-        for place in store.peers.deliveries.indices {
-            switch store.peers.deliveries[place].step {
+    mutating func tendTransfers() {
+        var room = store.peers.isBacklogged ? 0 : Peers.sliceBytes
+        if acceptsNoMoreRequests { room = .max }
+        for place in store.peers.transfers.indices {
+            switch store.peers.transfers[place].step {
             case .ask(let versions, ...store.peers.sentCount): ask(about: versions, at: place)
             case .sendWhole: sendWhole(at: place, room: &room)
             case .ask, .awaitAnswer, .end: break
@@ -69,33 +76,36 @@ extension Shard {
         }
         sendSafeChanges()
         let sent = store.peers.sentCount
-        store.peers.deliveries.removeAll { if case .end(...sent) = $0.step { true } else { false } }
+        store.peers.transfers.removeAll { if case .end(...sent) = $0.step { true } else { false } }
     }
 
     private mutating func ask(about versions: [Entry], at place: Int) {
-        let number = store.peers.deliveries[place].number
-        store.peers.deliveries[place].step = .awaitAnswer
+        let number = store.peers.transfers[place].number
+        store.peers.transfers[place].step = .awaitAnswer
         inquire(.versions(versions)) { shard, result in
             guard
-                let place = shard.store.peers.deliveries.firstIndex(where: { $0.number == number })
+                let place = shard.store.peers.transfers.firstIndex(where: { $0.number == number })
             else { return }
-            shard.store.peers.deliveries[place].step =
+            shard.store.peers.transfers[place].step =
                 result == nil ? .sendWhole : .end(sentCount: 0)
         }
     }
 
     private mutating func sendWhole(at place: Int, room: inout Int) {
-        while let name = store.peers.deliveries[place].names.first {
+        while let name = store.peers.transfers[place].order.last {
             guard room > 0 else { return }
-            // The record is sent in its current state, so later deliveries need not send it again.
-            for other in place..<store.peers.deliveries.count {
-                store.peers.deliveries[other].names.remove(name)
+            room -= Self.lookupBytes
+            store.peers.transfers[place].order.removeLast()
+            guard store.peers.transfers[place].names.contains(name) else { continue }
+            // The record is sent in its current state, so later transfers need not send it again.
+            for other in place..<store.peers.transfers.count {
+                store.peers.transfers[other].names.remove(name)
             }
             guard let entry = entry(of: name) else { continue }
             room -= entry.value.count
             store.peers.changes.append(entry)
         }
-        store.peers.deliveries[place].step = .end(sentCount: store.peers.notedCount)
+        store.peers.transfers[place].step = .end(sentCount: store.peers.notedCount)
     }
 
     // MARK: Answering
@@ -110,7 +120,8 @@ extension Shard {
             let key = unsafe Key(table, record.key, store.keyspace.hashing)
             guard let stamp = store.keyspace.lastVersion(of: key)?.stamp else { return true }
             // A crash would undo the write of a transaction that still holds the key.
-            return stamp < record.stamp || stamp > record.stamp && hasLocks && mustWait(key.hash)
+            let isUncommitted = stamp > record.stamp && hasLocks && mustWait(key.hash)
+            return stamp < record.stamp || isUncommitted
         }
     }
 }
