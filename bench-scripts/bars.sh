@@ -44,8 +44,7 @@ part() {
 
 echo "== build"
 ./dev build
-swift build -c release --static-swift-stdlib --product needletail-bench -Xswiftc -use-ld=lld >&2
-swift build -c release --product keyspace-bench >&2
+./dev build needletail-bench keyspace-bench
 
 wants get && part get bench-scripts/get.sh
 wants keys && part keys bench-scripts/keys.sh

@@ -44,7 +44,7 @@ refuse() {
 
 (($# == 0)) || refuse "takes no arguments; its settings are in the environment, see its first lines"
 [[ $SECONDS_EACH =~ ^[1-9][0-9]?$ ]] || refuse "SECONDS_EACH is a number from 1 to 99"
-[[ -x $BENCH ]] || refuse "$BENCH is missing: swift build -c release --product needletail-bench"
+[[ -x $BENCH ]] || refuse "$BENCH is missing: ./dev build needletail-bench"
 command -v python3 >/dev/null || refuse "python3 is missing: apt-get install python3"
 # With a single CPU both sides share it, and the figures say little; but they are made.
 if (($(nproc) < 2)); then SERVER_CPUS=0 CLIENT_CPUS=0; fi

@@ -75,7 +75,7 @@ if takes_part uring || takes_part epoll; then
 fi
 
 if [[ $BENCH && ! -x $BENCH ]]; then
-    echo "get.sh: $BENCH is missing (swift build -c release --product needletail-bench): wrk alone" >&2
+    echo "get.sh: $BENCH is missing (./dev build needletail-bench): wrk alone" >&2
     BENCH=
 fi
 

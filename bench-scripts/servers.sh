@@ -40,7 +40,7 @@ need() {
 
 need_needletail() { [[ -x $NEEDLETAIL ]] || refuse "$NEEDLETAIL is missing: ./dev build"; }
 need_bench() {
-    [[ -x $BENCH ]] || refuse "$BENCH is missing: swift build -c release --product needletail-bench"
+    [[ -x $BENCH ]] || refuse "$BENCH is missing: ./dev build needletail-bench"
     need python3 python3
 }
 

@@ -146,15 +146,15 @@ import Testing
 
     @Test func `the oldest make room where not all fit`() throws {
         let shard = try Shard({
-            $0.memoryBytesMax = 16 << 20
+            $0.memoryBytesMax = 8 << 20
             $0.segmentBytes = 64 << 10
             $0.eviction = .lru
         })
-        shard.space.beginLoading(expecting: 500_000)
-        for number in 0..<500_000 { shard.put("\(number)", "1") }
+        shard.space.beginLoading(expecting: 250_000)
+        for number in 0..<250_000 { shard.put("\(number)", "1") }
         shard.space.finishLoading()
         shard.space.audit()
-        #expect(shard.count > 100_000)
-        #expect(shard.get("499999").status == .found)
+        #expect(shard.count > 50_000 && shard.count < 250_000)
+        #expect(shard.get("249999").status == .found)
     }
 }

@@ -44,15 +44,16 @@ struct MemoryTests {
 
     @Test func `large values that are written again and again do not pile up`() throws {
         let shard = try Shard()
-        shard.put("large", String(repeating: "v", count: 10 << 20))
+        let mebibyte = String(repeating: "v", count: 1 << 20)
+        let large = String(repeating: mebibyte, count: 10)
+        shard.put("large", large)
         let one = shard.memoryBytes
-        for _ in 0..<20 { shard.put("large", String(repeating: "w", count: 10 << 20)) }
+        for _ in 0..<20 { shard.put("large", large) }
         #expect(shard.memoryBytes <= 3 * one)
         // At the limit memory that is needed is given back at once.
         let small = try Shard({ $0.memoryBytesMax = 64 << 20 })
         for number in 0..<20 {
-            #expect(
-                small.put("k\(number)", String(repeating: "v", count: 30 << 20)).status == .created)
+            #expect(small.put("k\(number)", large + large + large).status == .created)
             #expect(small.delete("k\(number)").status == .deleted)
         }
         small.space.audit()

@@ -52,7 +52,8 @@ final class Shard {
     func answer(_ reply: Reply) -> Answer {
         var answer = Answer(status: reply.status)
         if let record = reply.record {
-            answer.value = Array(record.value)
+            // Typed, or a debug build copies byte by byte.
+            answer.value = Array(record.value.assumingMemoryBound(to: UInt8.self))
             answer.version = record.version
             answer.owner = record.owner.rawValue
             answer.expiresAt = record.expiresAt

@@ -78,9 +78,7 @@ func imported(_ line: Substring) -> String? {
             for path in Tree.files(below: "Sources/\(module)", endingIn: [".swift"]) {
                 for line in Tree.lines(path) where !line.drop(while: { $0 == " " }).hasPrefix("//")
                 {
-                    for name in impure {
-                        #expect(!line.contains(name), "\(path): \(name)")
-                    }
+                    #expect(impure.filter { Tree.has(line, $0) } == [], "\(path)")
                 }
             }
         }

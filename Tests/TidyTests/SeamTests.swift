@@ -59,16 +59,22 @@ private let doors: [String: [String]] = [
     "http.socketSerial": ["WebSocket"], "http.plainTable": ["Tables"],
 ]
 
+/// `self.store.keeper` and `shard.store.keeper` count, `start.accounts.jwtKey` does not. Swift
+/// compiles a literal anew each time it is evaluated, so it stands here.
+nonisolated(unsafe) private let memberUse =
+    /(?:^|[^\w.]|\bself\.|\bshard\.)([a-z]\w*)\.([a-z]\w*)/
+
 /// The members of parts that one line of code names, such as "store.keeper".
 private func uses(in line: Substring, of members: [String: Set<String>]) -> [String] {
+    // The regular expression is slow, and most lines name no part.
+    guard members.keys.contains(where: { Tree.has(line, $0 + ".") }) else { return [] }
     let code = line.prefix(upTo: line.firstRange(of: "//")?.lowerBound ?? line.endIndex)
-    // `self.store.keeper` and `shard.store.keeper` count, `start.accounts.jwtKey` does not.
-    return code.matches(of: /(?:^|[^\w.]|\bself\.|\bshard\.)([a-z]\w*)\.([a-z]\w*)/).compactMap {
+    return code.matches(of: memberUse).compactMap {
         members[String($0.1)]?.contains(String($0.2)) == true ? "\($0.1).\($0.2)" : nil
     }
 }
 
-@Suite("Seams inside the node") struct SeamTests {
+@Suite("Seams inside the node", .serialized) struct SeamTests {
     /// Stored properties, which stand at one level of indentation.
     private static let members: [String: Set<String>] = parts.mapValues { file in
         Set(

@@ -45,6 +45,11 @@ struct Tree {
         text(path).split(separator: "\n", omittingEmptySubsequences: false)
     }
 
+    /// Like `contains`, which takes seconds over the whole tree.
+    static func has(_ text: some StringProtocol, _ word: String) -> Bool {
+        text.withCString { strstr($0, word) != nil }
+    }
+
     static func exists(_ path: String) -> Bool {
         FileManager.default.fileExists(atPath: root.appendingPathComponent(path).path)
     }

@@ -1,3 +1,4 @@
+import Glibc
 import Testing
 
 @Suite("The tree") struct TreeTests {
@@ -32,23 +33,18 @@ import Testing
     @Test func `nothing is left as a note to oneself`() {
         let marks = ["TO" + "DO", "FIX" + "ME", "XX" + "X"]
         for path in TreeTests.sources + Tree.files(below: "Tests", endingIn: [".swift"]) {
-            for (number, line) in Tree.lines(path).enumerated() {
-                for mark in marks {
-                    #expect(!line.contains(mark), "\(path):\(number + 1): \(mark)")
-                }
-            }
+            let text = Tree.text(path)
+            #expect(marks.filter { Tree.has(text, $0) } == [], "\(path)")
         }
     }
 
     /// A path of somebody's machine works nowhere else. A file with a NUL was built, not written.
     @Test func `no file names a path of one machine`() {
         let places = ["/wo" + "rk/", "/ro" + "ot/", "/ho" + "me/", "/Us" + "ers/", "/tmp/" + "nt"]
-        for path in Tree.files() where !Tree.text(path).contains("\0") {
-            for (number, line) in Tree.lines(path).enumerated() {
-                for place in places {
-                    #expect(!line.contains(place), "\(path):\(number + 1): \(place)")
-                }
-            }
+        for path in Tree.files() {
+            let text = Tree.text(path)
+            guard strlen(text) == text.utf8.count else { continue }
+            #expect(places.filter { Tree.has(text, $0) } == [], "\(path)")
         }
     }
 

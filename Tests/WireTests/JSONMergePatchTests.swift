@@ -1,3 +1,4 @@
+import Glibc
 import Testing
 
 @testable import Wire
@@ -112,7 +113,7 @@ import Testing
 
     @Test func `agrees with the RFC's pseudo code on random documents`() {
         var random = JSONRandom(seed: 6)
-        for round in 0..<50_000 {
+        for round in 0..<(getenv("NEEDLETAIL_SOAK") == nil ? 5000 : 500_000) {
             let depth = round % 16 == 0 ? 4 : 2
             let target = Array(
                 (round % 4 == 1 ? random.document(depth: depth) : random.object(depth: depth)).utf8)
