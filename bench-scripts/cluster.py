@@ -7,6 +7,9 @@ NEEDLETAIL names the binary (default: .build/release/needletail). needletail-ben
 ./dev engine has fetched the engine. --smoke only tries the script, with small numbers.
 `strong` needs etcd and h2load, and `small` needs the right to make control groups.
 
+REALTIME=1 (as root) gives the shards and the generator of `eventual` and `join` real-time priority. Six servers share
+this machine, and without it those figures include the wait for a core.
+
 Rates of nodes and times of eventual writes come from needletail-bench. This script takes the other figures,
 so they include Python's own time.
 """
@@ -16,6 +19,7 @@ import re
 import resource
 import select
 import selectors
+import shutil
 import signal
 import subprocess
 import sys
@@ -39,6 +43,7 @@ BINARY = os.environ.get("NEEDLETAIL", os.path.join(top, ".build/release/needleta
 ENGINE = os.path.join(top, ".build/engine/nats-server")
 IS_SMOKE = "--smoke" in sys.argv
 SECONDS, SHARE = (1, 50) if IS_SMOKE else (5, 1)
+IS_REALTIME = os.environ.get("REALTIME") == "1"
 VALUE = "x" * 500
 now = time.perf_counter
 
@@ -64,8 +69,15 @@ def cluster(started=3, launchers=([], [], [])):
         yield nodes
 
 
-def load(kind, node, *options):
-    command = [BINARY + "-bench", kind, f"{node.host}:{node.port}", "--user", "admin", "--quiet", "--json"]
+def favour_shards(nodes):
+    for node in nodes if IS_REALTIME else []:
+        for thread in Path(f"/proc/{node.process.pid}/task").iterdir():
+            if (thread / "comm").read_text().startswith("shard"):
+                os.sched_setscheduler(int(thread.name), os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(5))
+
+
+def load(kind, node, *options, launcher=()):
+    command = [*launcher, BINARY + "-bench", kind, f"{node.host}:{node.port}", "--user", "admin", "--quiet", "--json"]
     if "--requests" not in options:
         command += ["--duration", f"{SECONDS}s", "--warmup", "500ms", "--size", len(VALUE)]
     found = json.loads(subprocess.check_output(
@@ -139,8 +151,10 @@ def heard():
 
 def eventual():
     with cluster(1) as single, cluster() as nodes:
-        rounds = [[load("put", node, "--connections", 1, "--rate", 1000 // SHARE)["latencies_ns"]["latency"]["p50"] / 1e6
-                   for node in [single[0], nodes[0]]] for _ in range(3)]
+        favour_shards([single[0], *nodes])
+        launcher = [shutil.which("chrt"), "-f", "5"] if IS_REALTIME else []
+        rounds = [[load("put", node, "--connections", 1, "--rate", 1000 // SHARE, launcher=launcher)
+                   ["latencies_ns"]["latency"]["p50"] / 1e6 for node in [single[0], nodes[0]]] for _ in range(3)]
     alone, member = map(median, zip(*rounds))
     report("write on a single node at 1,000 a second, p50 ms", alone)
     report("eventual write on one of three, p50 ms", member)
@@ -404,6 +418,7 @@ def join():
             load("put", nodes[0], "--table", "default", "--keys", count, "--requests", count, "--size", 100,
                  "--distribution", "sequential", "--connections", 1, "--pipeline", 100)
             others = nodes[:nodes.index(node)]
+            favour_shards(others)
             settle(others)
             eventually(lambda: nodes[0].ask("GET", "/metrics").json.get("queue_size", 0) == 0, "the engine stays behind")
             before, began = turns(others), now()
