@@ -5,8 +5,8 @@
 // side preempts the other: the server wakes to a whole round, answers all of it and sleeps again.
 // So how requests fall into turns of its loop, and with it every count, repeats.
 //
-// The measured rounds are bracketed by two commands (zero the counters, dump them) that run while
-// the connections are open, warm and silent.
+// The measured rounds are bracketed by a command that dumps the counters. It runs while the
+// connections are open, warm and silent.
 //
 // What is asked for is one path, or real keys: `get` and `put` of records chosen at random among
 // 100,000 of 10-byte keys and 348-byte JSON values, which are loaded first where they are missing. The
@@ -335,8 +335,8 @@ int main(int count, char **arguments) {
         print_token(strtol(arguments[1], NULL, 10));
         return 0;
     }
-    if (count != 9) {
-        fputs("usage: client PORT PATH|get|getauth|getruled|getown|put|respget|respset CONNECTIONS DEPTH WARM_ROUNDS ROUNDS BEFORE AFTER\n"
+    if (count != 8) {
+        fputs("usage: client PORT PATH|get|getauth|getruled|getown|put|respget|respset CONNECTIONS DEPTH WARM_ROUNDS ROUNDS DUMP\n"
               "       client PORT token\n", stderr);
         return 64;
     }
@@ -382,7 +382,7 @@ int main(int count, char **arguments) {
     run_rounds(warm_rounds);
     command(arguments[7]);
     run_rounds(rounds);
-    command(arguments[8]);
+    command(arguments[7]);
     if (is_ruled) set_read_rule(port, "public");
     return 0;
 }
