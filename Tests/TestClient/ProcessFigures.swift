@@ -37,13 +37,13 @@ public struct ProcessFigures: Sendable {
         }
     }
 
-    /// User and system time in clock ticks.
+    /// Processor time in ticks of 10 ms. /proc rounds user and system time separately, so their sum
+    /// can rise by two ticks in a microsecond. The process's clock does not.
     public var ticks: Int {
-        guard let text = contents("/proc/\(pid)/stat"), let name = text.lastIndex(of: ")")
+        var (clock, time) = (clockid_t(), timespec())
+        guard clock_getcpuclockid(pid, &clock) == 0, clock_gettime(clock, &time) == 0
         else { return 0 }
-        // Counted behind the name, which may hold spaces: utime is the 14th field, stime the 15th.
-        let fields = text[text.index(after: name)...].split(separator: " ")
-        return fields.count > 12 ? (Int(fields[11]) ?? 0) + (Int(fields[12]) ?? 0) : 0
+        return time.tv_sec * 100 + time.tv_nsec / 10_000_000
     }
 
     /// The soft and hard limit of a row of /proc/PID/limits.
