@@ -246,6 +246,28 @@ import Wire
     }
 
     @Test(arguments: NodeShape.few)
+    func `a transaction of long and short commands runs them whole and in order`(
+        _ shape: NodeShape
+    ) throws {
+        let server = try shape.start()
+        let redis = try RESPCaller(server)
+        let values = [10, 300_000, 100_000, 2_000_000, 20, 200_000].enumerated().map {
+            String(repeating: "\($0.offset)", count: $0.element)
+        }
+        var asked = [["MULTI"]]
+        for (number, value) in values.enumerated() {
+            asked += [["SET", "key\(number)", value], ["APPEND", "all", value]]
+        }
+        try redis.client.send(asked.flatMap { RESPCaller.bytes($0.map { Array($0.utf8) }) })
+        for _ in asked { _ = try redis.hear() }
+        #expect(try redis.ask("EXEC").hasSuffix("OK \(values.joined().count)]"))
+        for (number, value) in values.enumerated() {
+            #expect(try redis.ask("GET", "key\(number)") == value)
+        }
+        #expect(try redis.ask("GET", "all") == values.joined())
+    }
+
+    @Test(arguments: NodeShape.few)
     func `a client that leaves in the middle of something long leaves no key locked`(
         _ shape: NodeShape
     ) throws {

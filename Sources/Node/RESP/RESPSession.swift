@@ -169,18 +169,26 @@ enum PartStep: UInt8 {
     }
 }
 
-/// The commands of a transaction, packed one after another into one block.
+/// The commands of a transaction. Short ones are packed into blocks; a long one keeps the buffer
+/// that it arrived in.
 @safe struct CommandQueue {
     struct Entry {
         var facts: CommandFacts
         var context: RESPContext
-        var offset: Int
-        /// The index in `fullBlocks`; their count stands for `words`.
-        var block = 0
+        var place = Place.packed(block: 0, offset: 0)
+    }
+
+    /// Where the words of a command are.
+    enum Place {
+        /// `block` is an index in `fullBlocks`; their count stands for `words`.
+        case packed(block: Int, offset: Int)
+        case adopted(index: Int)
     }
 
     /// A block grows by doubling up to this size. Copying a larger one would hold up the shard.
     private static let blockBytesMax = 1 << 20
+    /// From this size on, MULTI adopts a command and does not pack it.
+    static let adoptedBytesMin = 128 << 10
 
     var entries: [Entry] = []
     /// A command was refused while queueing, so EXEC refuses the whole transaction.
@@ -193,8 +201,7 @@ enum PartStep: UInt8 {
     /// The packed commands: the block that is being filled, and the earlier ones.
     private var words: [UInt64] = []
     private var fullBlocks: [[UInt64]] = []
-    /// The queue's only command, if it was adopted and not packed.
-    private var adopted: ArrivingCommand? = nil
+    private var adopted: [ArrivingCommand] = []
 
     init(heldBy held: HeldBytes? = nil) { self.held = held }
 
@@ -212,7 +219,6 @@ enum PartStep: UInt8 {
     mutating func append(
         _ facts: CommandFacts, _ context: RESPContext, _ command: RESPWords
     ) -> Bool {
-        invariant(adopted == nil, "a command is queued behind an adopted one")
         let size = command.packedBytes + MemoryLayout<Entry>.stride
         // Reserves twice the size, because the array grows by doubling.
         if let held, !held.grow(by: 2 * size) { return false }
@@ -226,20 +232,20 @@ enum PartStep: UInt8 {
         unsafe words.withUnsafeMutableBytes { room in
             unsafe command.pack(to: room.baseAddress.unsafelyUnwrapped + offset * 8)
         }
-        entries.append(
-            Entry(facts: facts, context: context, offset: offset * 8, block: fullBlocks.count))
+        let place = Place.packed(block: fullBlocks.count, offset: offset * 8)
+        entries.append(Entry(facts: facts, context: context, place: place))
         return true
     }
 
-    /// Makes a long command the queue's only one. The command stays in its own buffer, because
-    /// copying megabytes would block the shard. False: client memory is full.
+    /// Adds a long command. It stays in its own buffer, because copying megabytes would block the
+    /// shard. False: client memory is full.
     mutating func adopt(
         _ facts: CommandFacts, _ context: RESPContext, _ command: ArrivingCommand
     ) -> Bool {
-        invariant(entries.isEmpty, "a queue with commands adopts another")
         if let held, !held.grow(by: Self.bytes(adopting: command)) { return false }
-        adopted = command
-        entries.append(Entry(facts: facts, context: context, offset: 0))
+        bytes += command.count
+        entries.append(Entry(facts: facts, context: context, place: .adopted(index: adopted.count)))
+        adopted.append(command)
         return true
     }
 
@@ -251,13 +257,15 @@ enum PartStep: UInt8 {
 
     /// Passes the words of a queued command to `body`. They are valid only during the call.
     func withWords<Answer>(_ number: Int, _ body: (RESPWords) -> Answer) -> Answer {
-        if let adopted { return withExtendedLifetime(adopted) { body(adopted.words) } }
-        let place = entries[number].block
-        let block = place < fullBlocks.count ? fullBlocks[place] : words
-        return unsafe block.withUnsafeBytes { room in
-            body(
-                unsafe RESPWords(
-                    packed: room.baseAddress.unsafelyUnwrapped + entries[number].offset))
+        switch entries[number].place {
+        case .adopted(let index):
+            let command = adopted[index]
+            return withExtendedLifetime(command) { body(command.words) }
+        case .packed(let index, let offset):
+            let block = index < fullBlocks.count ? fullBlocks[index] : words
+            return unsafe block.withUnsafeBytes { room in
+                body(unsafe RESPWords(packed: room.baseAddress.unsafelyUnwrapped + offset))
+            }
         }
     }
 }

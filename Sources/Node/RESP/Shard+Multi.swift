@@ -63,7 +63,15 @@ extension Shard {
         default: break
         }
         dropUnusedTexts(for: 2 * words.packedBytes)
-        let isQueued = unsafe session.pointee.queue?.append(facts, session.pointee.context, words)
+        let context = unsafe session.pointee.context
+        let isQueued: Bool?
+        if let arrived = unsafe session.pointee.arriving,
+            arrived.count >= CommandQueue.adoptedBytesMin
+        {
+            isQueued = unsafe session.pointee.queue?.adopt(facts, context, arrived)
+        } else {
+            isQueued = unsafe session.pointee.queue?.append(facts, context, words)
+        }
         guard isQueued ?? false else {
             callForRoom()
             unsafe session.pointee.queue?.isBroken = true

@@ -459,7 +459,7 @@ extension Shard {
             run.noteWrite()
             unsafe transaction.pointee.hasBegunWriting = true
         }
-        let entry = CommandQueue.Entry(facts: facts, context: context, offset: 0)
+        let entry = CommandQueue.Entry(facts: facts, context: context)
         if isDivided(facts, words) {
             return unsafe sendDivided(transaction, number, entry, context, words)
         }
