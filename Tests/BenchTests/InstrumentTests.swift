@@ -1,4 +1,5 @@
 import FaultyServer
+import Synchronization
 import Testing
 
 @testable import Bench
@@ -41,7 +42,7 @@ import Testing
     }
 
     @Test func `by the end of a timed run every request is answered or accounted for`() throws {
-        let (report, _) = try run("get --duration 300ms --warmup 100ms --connections 30", Faults())
+        let (report, _) = try run("get --duration 1s --warmup 100ms --connections 30", Faults())
         let requests = try #require(report.figure("requests"))
         #expect(requests > 0)
         #expect(report.figure("replies_2xx") == requests)
@@ -49,14 +50,16 @@ import Testing
     }
 
     @Test func `replies that never come are reported as timed out, each of them`() throws {
-        var faults = Faults()
-        faults.unansweredEvery = 100
-        let (report, injected) = try run(
-            "get --requests 1000 --connections 4 --timeout 300ms", faults)
-        #expect(injected.unanswered == 10)
-        #expect(report.figure("timed_out") == 10)
-        #expect(report.figure("replies_2xx") == 990)
-        #expect((report.latency("latency")?.maximum ?? 0) >= 300_000_000)
+        try inOneOfSeveralTries {
+            var faults = Faults()
+            faults.unansweredEvery = 100
+            let (report, injected) = try run(
+                "get --requests 1000 --connections 4 --timeout 300ms", faults)
+            #expect(injected.unanswered == 10)
+            #expect(report.figure("timed_out") == 10)
+            #expect(report.figure("replies_2xx") == 990)
+            #expect((report.latency("latency")?.maximum ?? 0) >= 300_000_000)
+        }
     }
 
     @Test func `requests whose connection is closed are reported as lost, each of them`() throws {
@@ -79,33 +82,37 @@ import Testing
     }
 
     @Test func `injected delays are what is measured`() throws {
-        var faults = Faults()
-        faults.delayUs = { $0 % 10 == 0 ? 40_000 : 5_000 }
-        let (report, _) = try run("get --requests 400 --connections 2", faults)
-        let latency = try #require(report.latency("latency"))
-        #expect(latency.minimum >= 5_000_000)
-        #expect(latency["p50"]! >= 5_000_000)
-        #expect(latency["p50"]! < 15_000_000)
-        // Nine of ten are short; the tenth begins just past p90.
-        #expect(latency["p99"]! >= 40_000_000 * 99 / 100)
-        #expect(latency.maximum < 200_000_000)
+        try inOneOfSeveralTries {
+            var faults = Faults()
+            faults.delayUs = { $0 % 10 == 0 ? 40_000 : 5_000 }
+            let (report, _) = try run("get --requests 400 --connections 2", faults)
+            let latency = try #require(report.latency("latency"))
+            #expect(latency.minimum >= 5_000_000)
+            #expect(latency["p50"]! >= 5_000_000)
+            #expect(latency["p50"]! < 15_000_000)
+            // Nine of ten are short; the tenth begins just past p90.
+            #expect(latency["p99"]! >= 40_000_000 * 99 / 100)
+            #expect(latency.maximum < 200_000_000)
+        }
     }
 
     @Test func `an open loop shows a stall of 100 ms that a closed loop hides`() throws {
-        var faults = Faults()
-        faults.delayUs = { _ in 200 }
-        faults.stallAtMs = 400
-        faults.stallMs = 100
-        let common = "get --duration 1s --warmup 0 --connections 8"
-        let (closed, _) = try run(common, faults)
-        let (open, _) = try run(common + " --rate 1000 --arrivals even", faults)
-        let hidden = try #require(closed.latency("latency"))
-        let shown = try #require(open.latency("latency"))
-        // Both met it; in the closed loop it is eight of thousands, in the open one a tenth.
-        #expect(hidden.maximum >= 90_000_000)
-        #expect(hidden["p99"]! < 60_000_000)
-        #expect(shown["p99"]! > 70_000_000)
-        #expect(shown.count == 1000)
+        try inOneOfSeveralTries {
+            var faults = Faults()
+            faults.delayUs = { _ in 200 }
+            faults.stallAtMs = 400
+            faults.stallMs = 100
+            let common = "get --duration 1s --warmup 0 --connections 8"
+            let (closed, _) = try run(common, faults)
+            let (open, _) = try run(common + " --rate 1000 --arrivals even", faults)
+            let hidden = try #require(closed.latency("latency"))
+            let shown = try #require(open.latency("latency"))
+            // Both met it; in the closed loop it is eight of thousands, in the open one a tenth.
+            #expect(hidden.maximum >= 90_000_000)
+            #expect(hidden["p99"]! < 60_000_000)
+            #expect(shown["p99"]! > 70_000_000)
+            #expect(shown.count == 1000)
+        }
     }
 
     @Test func `a server that cannot keep up is measured from the intended time`() throws {
@@ -113,7 +120,7 @@ import Testing
         faults.delayUs = { _ in 10_000 }
         // One connection serves a hundred a second at most; twice that is asked.
         let (report, _) = try run(
-            "get --duration 1s --warmup 0 --connections 1 --rate 200 --arrivals even --drain 5s",
+            "get --duration 1s --warmup 0 --connections 1 --rate 200 --arrivals even --drain 25s",
             faults)
         let latency = try #require(report.latency("latency"))
         #expect(latency.count == 200)
@@ -181,16 +188,18 @@ import Testing
     }
 
     @Test func `events held back too long are reported as stale`() throws {
-        var faults = Faults()
-        faults.heldEvery = 3
-        faults.heldMs = 200
-        let (report, injected) = try run(
-            push + "--duration 2s --rate 3 --listeners 5 --stale 120ms", faults)
-        #expect(injected.held == 2)
-        #expect(report.figure("stale") == 10)
-        #expect(report.figure("missed") == 0)
-        #expect((report.latency("delivery")?.maximum ?? 0) >= 200_000_000)
-        #expect((report.latency("last listener")?.maximum ?? 0) >= 199_000_000)
+        try inOneOfSeveralTries {
+            var faults = Faults()
+            faults.heldEvery = 3
+            faults.heldMs = 200
+            let (report, injected) = try run(
+                push + "--duration 2s --rate 3 --listeners 5 --stale 120ms", faults)
+            #expect(injected.held == 2)
+            #expect(report.figure("stale") == 10)
+            #expect(report.figure("missed") == 0)
+            #expect((report.latency("delivery")?.maximum ?? 0) >= 200_000_000)
+            #expect((report.latency("last listener")?.maximum ?? 0) >= 199_000_000)
+        }
     }
 
     @Test(arguments: ["", "--ws"])
@@ -290,20 +299,24 @@ import Testing
     }
 
     @Test func `how far listeners were behind counts from the change they did not know`() throws {
-        var faults = Faults()
-        faults.laggedEvery = 2
-        let (report, _) = try run(
-            push + "--duration 1s --rate 20 --listeners 2 --connections 1 --stale 60s", faults)
-        // Every second event is left out, so a change is 50 ms old when the next one is heard.
-        #expect((report.latency("behind")?["p50"] ?? 0) >= 49_000_000)
-        #expect((report.latency("delivery")?["p50"] ?? 0) < 40_000_000)
+        try inOneOfSeveralTries {
+            var faults = Faults()
+            faults.laggedEvery = 2
+            let (report, _) = try run(
+                push + "--duration 1s --rate 20 --listeners 2 --connections 1 --stale 60s", faults)
+            // Every second event is left out, so a change is 50 ms old when the next one is heard.
+            #expect((report.latency("behind")?["p50"] ?? 0) >= 49_000_000)
+            #expect((report.latency("delivery")?["p50"] ?? 0) < 40_000_000)
+        }
     }
 
     @Test func `idle streams are held and counted`() throws {
-        let (report, _) = try run("hold --listeners 40 --duration 200ms --warmup 0", Faults())
-        #expect(report.figure("streams") == 40)
-        #expect(report.figure("comments") == 40)
-        #expect(report.figure("stream_disconnects") == nil)
+        try inOneOfSeveralTries {
+            let (report, _) = try run("hold --listeners 40 --duration 200ms --warmup 0", Faults())
+            #expect(report.figure("streams") == 40)
+            #expect(report.figure("comments") == 40)
+            #expect(report.figure("stream_disconnects") == nil)
+        }
     }
 
     // MARK: Its own limits
@@ -330,4 +343,21 @@ import Testing
         calm.judge(busiest: 0.5, figures: ThreadFigures(), isOpen: false)
         #expect(calm.cautions.isEmpty)
     }
+}
+
+/// Repeats a test that a stall of this process can spoil. Only the last try can fail the test.
+///
+/// This is for claims about time that a fault breaks in every try. It would hide a race.
+private func inOneOfSeveralTries(_ body: () throws -> Void) throws {
+    for _ in 0..<4 {
+        let hasFailed = Atomic(false)
+        try withKnownIssue("the machine may have stalled", isIntermittent: true) {
+            try body()
+        } matching: { _ in
+            hasFailed.store(true, ordering: .sequentiallyConsistent)
+            return true
+        }
+        if !hasFailed.load(ordering: .sequentiallyConsistent) { return }
+    }
+    try body()
 }

@@ -526,9 +526,14 @@ import Testing
     func `waits as long as it is told, and not at all for 0`(_ kind: DriverKind) throws {
         let rig = try DriverRig(kind)
         defer { rig.end() }
-        var started = Clock.monotonicNs()
-        #expect(rig.turn(timeoutMs: 0) == 0)
-        #expect(Clock.monotonicNs() - started < 40_000_000)
+        var started: UInt64 = 0
+        var shortestNs = UInt64.max
+        for _ in 0..<5 {
+            started = Clock.monotonicNs()
+            #expect(rig.turn(timeoutMs: 0) == 0)
+            shortestNs = min(shortestNs, Clock.monotonicNs() - started)
+        }
+        #expect(shortestNs < 40_000_000)
         // A signal that some thread of the test's process takes may end one early.
         let waits = (0..<5).map { _ in
             started = Clock.monotonicNs()

@@ -60,7 +60,7 @@ import Wire
             for who in Who.allCases {
                 let caller = Caller(try node.server.connect(), who.token(node))
                 let isDue = audience.contains(who)
-                for (way, isShown) in try Self.reads(caller, table, node.server) {
+                for (way, isShown) in try Self.reads(caller, table, node.server, isDue: isDue) {
                     #expect(isShown == isDue, "\(way), \(rule), \(who)")
                     cells += 1
                 }
@@ -72,7 +72,7 @@ import Wire
 
     /// Whether each way to the table shows the record.
     private static func reads(
-        _ caller: Caller, _ table: String, _ server: Server
+        _ caller: Caller, _ table: String, _ server: Server, isDue: Bool
     ) throws -> [(String, Bool)] {
         func shows(_ reply: Reply) -> Bool {
             if reply.status >= 400 { #expect(!reply.text.contains("secret")) }
@@ -88,7 +88,7 @@ import Wire
         func stream(_ target: String) throws -> Bool {
             let feed = try Feed(try server.connect(), target, caller.credentials)
             // Who may see none of many records is told nothing at all.
-            return try feed.isOpen && !feed.isQuiet(forMs: 1000)
+            return try feed.isOpen && !feed.isQuiet(forMs: isDue ? patienceMs : 1000)
         }
         return [
             ("GET", shows(try caller.get("/\(table)/key/hers"))),

@@ -53,11 +53,15 @@ import Testing
         let server = try Server.start(io: io, ["--test-routes", "--shards", "3"])
         let client = try server.connect()
         let keys = "[" + (0..<20).map { "\"k\($0)\"" }.joined(separator: ",") + "]"
-        try client.send(
+        let head =
             "POST /default/keys HTTP/1.1\r\nHost: t\r\nContent-Type: application/json\r\n"
-                + "Content-Length: \(keys.utf8.count)\r\n\r\n" + keys.prefix(5))
+            + "Content-Length: \(keys.utf8.count)\r\n\r\n"
+        try client.send(
+            "GET /health HTTP/1.1\r\nHost: t\r\n\r\n" + head + String(keys.prefix(5)))
         #expect(server.answers)
         // The client's own shard has to have read the head: a connection without a request is closed.
+        // The head came in one piece with the request that is answered here.
+        #expect(try client.reply().status == 200)
         nap(ms: 200)
         server.signal(SIGTERM)
         #expect(becomes { (try? server.connect()) == nil })

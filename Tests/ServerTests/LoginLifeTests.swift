@@ -123,9 +123,10 @@ import Testing
         let admin = Caller(
             try server.connect(), try server.token("admin", TableNode.adminPassword))
         expect(200, try admin.say("PUT", "/d", "{\"read\":\"granted\",\"write\":\"admin\"}"))
-        let short = try Server.signed("device", "--read", "d/k", "--for", "2s")
         let long = try Server.signed("device", "--read", "d/k")
         let other = try Server.signed("device", "--read", "d/other")
+        // Signed last, because its time runs from now on.
+        let short = try Server.signed("device", "--read", "d/k", "--for", "3s")
         let socket = try server.socket("/ws", "Authorization: Bearer \(short)\r\n")
         let subscribe = "{\"id\":1,\"op\":\"subscribe\",\"table\":\"d\",\"key\":\"k\"}"
         #expect(try socket.ask(subscribe)["status"]?.int == 200)

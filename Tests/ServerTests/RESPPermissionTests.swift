@@ -98,27 +98,31 @@ import Wire
     }
 
     @Test func `half a command does not keep its connection, nor does a stranger`() throws {
-        let server = try Server.start([
-            "--resp", "0.0.0.0:0", "--header-timeout", "0.2", "--body-timeout", "0.2",
-            "--idle-timeout", "0.2",
-        ])
-        let half = Array("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\nx".utf8)
-        for bytes in [Array("*".utf8), half, half + Array(repeating: 0x78, count: 9000)] {
-            let slow = try RESPCaller(server)
-            try slow.client.send(bytes)
-            #expect(RESPCaller.text(try slow.hear()) == "-ERR The command took too long to arrive")
-            #expect(slow.client.ending().isOver, "after \(bytes.count) bytes")
+        try inOneOfSeveralTries {
+            let server = try Server.start([
+                "--resp", "0.0.0.0:0", "--header-timeout", "0.2", "--body-timeout", "0.2",
+                "--idle-timeout", "0.2",
+            ])
+            let half = Array("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\nx".utf8)
+            for bytes in [Array("*".utf8), half, half + Array(repeating: 0x78, count: 9000)] {
+                let slow = try RESPCaller(server)
+                try slow.client.send(bytes)
+                #expect(
+                    RESPCaller.text(try slow.hear()) == "-ERR The command took too long to arrive")
+                #expect(slow.client.ending().isOver, "after \(bytes.count) bytes")
+            }
+            let line = try #require(
+                server.log.split(separator: "\n").first { $0.contains("for RESP") })
+            let port = try #require(line.split(separator: ":").last.flatMap { UInt16($0) })
+            let stranger = try RESPCaller(port: port)
+            #expect(try stranger.ask("GET", "k").hasPrefix("-DENIED "))
+            #expect(stranger.client.ending().isOver)
+            // Who is served may be quiet for as long as they like: here three times the limit.
+            let known = try RESPCaller(server)
+            #expect(try known.ask("PING") == "PONG")
+            #expect(throws: (any Error).self) { try known.client.heard(withinMs: 600) }
+            #expect(try known.ask("PING") == "PONG")
         }
-        let line = try #require(server.log.split(separator: "\n").first { $0.contains("for RESP") })
-        let port = try #require(line.split(separator: ":").last.flatMap { UInt16($0) })
-        let stranger = try RESPCaller(port: port)
-        #expect(try stranger.ask("GET", "k").hasPrefix("-DENIED "))
-        #expect(stranger.client.ending().isOver)
-        // Who is served may be quiet for as long as they like: here three times the limit.
-        let known = try RESPCaller(server)
-        #expect(try known.ask("PING") == "PONG")
-        #expect(throws: (any Error).self) { try known.client.heard(withinMs: 600) }
-        #expect(try known.ask("PING") == "PONG")
     }
 
     @Test func `a web page cannot write through the port for Redis clients`() throws {

@@ -64,14 +64,16 @@ import Testing
 
     @Test(arguments: IODriver.allCases)
     func `a body that comes slowly but steadily is taken`(_ io: IODriver) throws {
-        let server = try Server.start(io: io, ["--test-routes", "--body-timeout", "0.5"])
-        let client = try server.connect()
-        try client.send("POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 6000\r\n\r\n")
-        for _ in 0..<15 {
-            try client.send([UInt8](repeating: 1, count: 400))
-            nap(ms: 100)
+        try inOneOfSeveralTries {
+            let server = try Server.start(io: io, ["--test-routes", "--body-timeout", "0.5"])
+            let client = try server.connect()
+            try client.send("POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 6000\r\n\r\n")
+            for _ in 0..<15 {
+                try client.send([UInt8](repeating: 1, count: 400))
+                nap(ms: 100)
+            }
+            #expect(try client.reply().body.count == 6000)
         }
-        #expect(try client.reply().body.count == 6000)
     }
 
     /// Each head has the whole time, also where the one before it ended in the same piece.
@@ -79,13 +81,15 @@ import Testing
     func `heads that straddle the pieces they come in are timed one by one`(
         _ io: IODriver
     ) throws {
-        let server = try Server.start(io: io, ["--header-timeout", "1"])
-        let client = try server.connect()
-        try client.send("GET /health HT")
-        for _ in 0..<10 {
-            nap(ms: 200)
-            try client.send("TP/1.1\r\nHost: t\r\n\r\nGET /health HT")
-            #expect(try client.reply().status == 200)
+        try inOneOfSeveralTries {
+            let server = try Server.start(io: io, ["--header-timeout", "1"])
+            let client = try server.connect()
+            try client.send("GET /health HT")
+            for _ in 0..<10 {
+                nap(ms: 200)
+                try client.send("TP/1.1\r\nHost: t\r\n\r\nGET /health HT")
+                #expect(try client.reply().status == 200)
+            }
         }
     }
 

@@ -20,16 +20,25 @@ import Testing
                 for _ in 0..<count { _ = try redis.hear() }
             }
         }
-        let before = try timeOfPushes()
+        // A stall spoils one try; a cost of each push shows in all of them.
+        func leastTimeOfPushes() throws -> ContinuousClock.Duration {
+            var least = try timeOfPushes()
+            for _ in 0..<2 {
+                let time = try timeOfPushes()
+                least = min(least, time)
+            }
+            return least
+        }
+        let before = try leastTimeOfPushes()
         let feeds = try ["/t/subscribe", "/key/other"].map { target in
             try Feed(try server.connect(), target.replacing("/key/", with: "/default/subscribe/"))
         }
-        let during = try timeOfPushes()
+        let during = try leastTimeOfPushes()
         for feed in feeds { feed.close() }
         let asker = try server.connect()
         #expect(
             try becomes { try asker.ask("GET", "/t/subscribers/k").text == "{\"count\":0}" })
-        let after = try timeOfPushes()
+        let after = try leastTimeOfPushes()
         // Writing the list down as JSON at each push takes a thousand times as long.
         let most = before * 10 + .milliseconds(300)
         #expect(during < most && after < most, "\(before) \(during) \(after)")

@@ -107,9 +107,16 @@ import Testing
                 }
                 let asker = Caller(try Client(port: port), nil)
                 for key in mine {
-                    let record = try asker.get("/t/key/\(key)")
-                    let value = record.status == 200 ? record.json?["value"]?.text : nil
-                    if told.values[key] != value {
+                    var value: String? = nil
+                    // The silence may have been a stall of the server.
+                    let isTold = try becomes(withinMs: 5_000) { () throws -> Bool in
+                        let record = try asker.get("/t/key/\(key)")
+                        value = record.status == 200 ? record.json?["value"]?.text : nil
+                        if told.values[key] == value { return true }
+                        while let message = try feed.next(withinMs: 20) { told.hear(message) }
+                        return false
+                    }
+                    if !isTold {
                         told.faults.append(
                             "\(key) is \(value ?? "gone"), not \(told.values[key] ?? "gone")")
                     }

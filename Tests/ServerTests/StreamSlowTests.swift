@@ -26,10 +26,18 @@ import Testing
             expect(201, try alice.put("/t/key/k\(n % 3)", "\"\(n) \(pad)\""))
         }
         expect(200, try alice.delete("/t/key/k2"))
-        for feed in feeds {
+        let lastVersions: [[String: Int]] = [
+            ["k1": 134], ["k0": 133, "k1": 134, "k2": 134], ["k1": 134, "k2": 134],
+        ]
+        for (feed, due) in zip(feeds, lastVersions) {
             var newest: [String: (Int, String)] = [:]
             var skipped = 0
-            while let message = try feed.next(withinMs: 500) {
+            while true {
+                // Silence is the end only when everything that is due has come.
+                let hasAll = due.allSatisfy { newest[$0.key]?.0 == $0.value }
+                guard let message = try feed.next(withinMs: hasAll ? 500 : patienceMs) else {
+                    break
+                }
                 if message.name == "lagged" {
                     skipped += try #require(message.json?["skipped"]?.int)
                     continue

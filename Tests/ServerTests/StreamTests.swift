@@ -215,6 +215,10 @@ extension TableNode {
         }
         expect(201, try alice.put("/\(table)/key/last", "1"))
         while versions["last"] == nil || versions.count < 801 { try hear(feed.next(1)[0]) }
+        // Another shard's changes may come later than the last one.
+        for n in stride(from: 0, to: 800, by: 7) {
+            while versions["k\(1000 + n)"] == 1 { try hear(feed.next(1)[0]) }
+        }
         while let message = try feed.next(withinMs: 50) { try hear(message) }
         #expect(versions.count == 801)
         for n in 0..<800 { #expect(versions["k\(1000 + n)"] == (n % 7 == 0 ? 2 : 1)) }

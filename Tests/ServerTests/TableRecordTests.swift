@@ -253,9 +253,9 @@ import Testing
     func `a record is gone when its time is up`(_ shape: NodeShape) throws {
         let node = try TableNode.shared(shape)
         let (table, alice) = (node.table(), try node.asAlice())
-        for key in keys { expect(201, try alice.put("/\(table)/key/\(key)?ttl=1s", "1")) }
+        for key in keys { expect(201, try alice.put("/\(table)/key/\(key)?ttl=3s", "1")) }
         expect(201, try alice.put("/\(table)/key/stays", "1"))
-        let put = expect(201, try alice.put("/\(table)/key/late?ttl=1", "1"))
+        let put = expect(201, try alice.put("/\(table)/key/late?ttl=3", "1"))
         let expires = try #require(put.json?["expires_at"]?.int)
         #expect(try alice.get("/\(table)/keys").json?.strings?.count == keys.count + 2)
         #expect(

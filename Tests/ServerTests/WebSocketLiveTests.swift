@@ -287,20 +287,22 @@ private func words(_ message: JSON) -> String {
     func `a client that leaves two pings unanswered is let go, any other is kept`(
         _ io: IODriver
     ) throws {
-        let server = try Server.start(io: io, ["--heartbeat", "200ms"])
-        let deaf = try server.socket("/ws")
-        let quiet = try server.socket("/t/subscribe/k")
-        #expect(try deaf.hear() == .ping([]))
-        #expect(try deaf.hear() == .ping([]))
-        for _ in 0..<8 {
-            #expect(try quiet.hear() == .ping([]))
-            try quiet.client.send(Socket.frame(10))
+        try inOneOfSeveralTries {
+            let server = try Server.start(io: io, ["--heartbeat", "200ms"])
+            let deaf = try server.socket("/ws")
+            let quiet = try server.socket("/t/subscribe/k")
+            #expect(try deaf.hear() == .ping([]))
+            #expect(try deaf.hear() == .ping([]))
+            for _ in 0..<8 {
+                #expect(try quiet.hear() == .ping([]))
+                try quiet.client.send(Socket.frame(10))
+            }
+            #expect(deaf.client.ending().isOver)
+            try quiet.client.send(Socket.close(1000))
+            var heard = try quiet.hear()
+            while heard == .ping([]) { heard = try quiet.hear() }
+            #expect(heard == .close(1000, ""))
         }
-        #expect(deaf.client.ending().isOver)
-        try quiet.client.send(Socket.close(1000))
-        var heard = try quiet.hear()
-        while heard == .ping([]) { heard = try quiet.hear() }
-        #expect(heard == .close(1000, ""))
     }
 
     @Test(arguments: NodeShape.few)

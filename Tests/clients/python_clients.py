@@ -157,8 +157,13 @@ async def httpx_sse_reads_a_stream_and_resumes():
         [first] = await listen("/sse/subscribe/k", 1)
         assert first.event == "message" and first.json()["initial"] is True
         assert first.retry or first.id
+
+        async def until_listeners(count):
+            while node.ask("GET", "/sse/subscribers/k")[1]["count"] != count:
+                await asyncio.sleep(0.02)
+        await until_listeners(0)
         reader = asyncio.create_task(listen("/sse/subscribe/k?initial=false", 3))
-        await asyncio.sleep(0.3)
+        await until_listeners(1)
         for value in "abc":
             node.put("/sse/key/k", value, alice)
         heard = await reader

@@ -1,6 +1,7 @@
 """Runs the samples of docs/openapi.json, once in each language, and compares what the node answers."""
 import json
 import os
+import signal
 import subprocess
 
 from place import ADDRESS, ADMIN, Place
@@ -30,23 +31,41 @@ KEY=$(curl -s -H "Authorization: Bearer $TOKEN" --json '{{"name":"my program"}}'
 }
 
 
+#: A sample logs in first, and on a busy machine a password hash takes seconds.
+LIMIT_S = 60
+
+
+def until_first_event(place, script):
+    """What a script that listens prints up to its first event."""
+    text = ""
+    with subprocess.Popen(["timeout", str(LIMIT_S), "bash", "-c", script], cwd=place.folder, env=place.environment,
+                          stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, start_new_session=True) as process:
+        for line in process.stdout:
+            text += line
+            if line.removeprefix("data: ").startswith(("{", "[")):
+                break
+        os.killpg(process.pid, signal.SIGKILL)
+    return text
+
+
 def answer_to(place, language, source, is_stream, is_text):
-    if language == "Shell":
+    if language == "Shell" and is_stream:
+        text = until_first_event(place, SETUP[language] + source)
+    elif language == "Shell":
         ended = subprocess.run(
-            ["timeout", "2", "bash", "-c", SETUP[language] + source] if is_stream
-            else ["bash", "-c", SETUP[language] + source], cwd=place.folder, env=place.environment,
+            ["bash", "-c", SETUP[language] + source], cwd=place.folder, env=place.environment,
             capture_output=True, text=True)
         text = ended.stdout
     elif language == "JavaScript":
         if source.startswith("await "):
             source = f"console.log(JSON.stringify({source}))"
         text = place.play("js", SETUP[language] + source.replace(
-            ", console.log", ", (change) => console.log(JSON.stringify(change))"))[1]
+            ", console.log", ", (change) => console.log(JSON.stringify(change))"), LIMIT_S)[1]
     else:
         if source.startswith("needletail."):
             source = f"print(json.dumps({source}))"
         text = place.play("python", SETUP[language] + source.replace(
-            "print(change)", "print(json.dumps(change))"))[1]
+            "print(change)", "print(json.dumps(change))"), LIMIT_S)[1]
     if is_text:
         return text.strip().strip('"')
     lines = [line.removeprefix("data: ") for line in text.splitlines()]
