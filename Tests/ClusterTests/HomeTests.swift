@@ -90,6 +90,31 @@ import Testing
         #expect(outputs.suffix(2) == [.passedOver(2), .arrive(hasMajority: false)])
     }
 
+    @Test func `a node that makes contact late lets others go first, and waits the whole time`() {
+        var home = Self.asking([2])
+        home.doubt(at: 5000)
+        home.asked(by: 2, ticket: 9)
+        var behind = Self.outlook([2])
+        behind.isCaughtUp = false
+        let granted = home.tick(at: 5000, behind)
+        #expect(granted == [.send(.grant(ticket: 9, marks: Self.start), to: 2)])
+        let early = home.tick(at: Home.patienceMs, behind)
+        #expect(!early.contains(.passedOver(2)))
+        let late = home.tick(at: 5000 + Home.patienceMs, behind)
+        #expect(late.contains(.passedOver(2)))
+    }
+
+    @Test func `a member grants only once its chain has all its writes`() {
+        var home = Home(1)
+        home.asked(by: 2, ticket: 9)
+        var outlook = Self.outlook([2])
+        outlook.hasUnchainedWrites = true
+        let early = home.tick(at: 0, outlook)
+        #expect(early.isEmpty)
+        let late = home.tick(at: 1, Self.outlook([2]))
+        #expect(late == [.send(.grant(ticket: 9, marks: Self.start), to: 2)])
+    }
+
     @Test func `a note that is cut short is no note`() {
         let mark = Mark(2, 3)
         let notes: [Note] = [

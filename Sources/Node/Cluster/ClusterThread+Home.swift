@@ -24,6 +24,7 @@ extension ClusterThread {
     /// Assumes for a while that silent members are alive, because this node could not receive.
     func beginDoubt() {
         doubtUntilMs = nowMs + Self.doubtMs
+        awaitsContact = true
         exchange.homeUntilMs.store(0, ordering: .releasing)
         home.doubt(at: nowMs)
     }
@@ -31,6 +32,11 @@ extension ClusterThread {
     func noteAlive(_ origin: Origin) {
         members.noteAlive(origin, at: nowMs)
         doubtUntilMs = min(doubtUntilMs, nowMs + 2 * settings.silenceMaxMs)
+        guard awaitsContact else { return }
+        awaitsContact = false
+        // Until now no member could answer, and this node could not see which changes it lacks.
+        // So its request for the home starts again, with the whole timeout.
+        home.doubt(at: nowMs)
     }
 
     var others: [Origin] { ledger.next.membership.origins.filter { $0 != ledger.next.origin } }
