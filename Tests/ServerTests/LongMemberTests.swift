@@ -187,6 +187,23 @@ import Testing
         #expect(try redis.ask("TTL", "{k}list2") == "-1")
     }
 
+    @Test(arguments: [["COPY", "list", "target", "REPLACE"], ["RENAME", "list", "target"]])
+    func `a copy that memory has no room for leaves its target as it was`(_ words: [String]) throws
+    {
+        let server = try Server.start(["--max-memory", "32MiB"])
+        let redis = try RESPCaller(server)
+        let elements = Array(repeating: String(repeating: "e", count: 1000), count: 500)
+        for _ in 0..<12 { _ = try redis.ask(["RPUSH", "list"] + elements) }
+        _ = try redis.ask("SET", "target", "precious")
+        let filler = String(repeating: "f", count: 100_000)
+        var count = 0
+        while try redis.ask("SET", "filler\(count)", filler) == "OK" { count += 1 }
+        for number in 0..<30 { _ = try redis.ask("DEL", "filler\(number)") }
+        #expect(try redis.ask(words).hasPrefix("-OOM "))
+        #expect(try redis.ask("GET", "target") == "precious")
+        #expect(try redis.ask("LLEN", "list") == "6000")
+    }
+
     @Test func `a removal that a kill interrupts is whole or absent`() throws {
         let home = try Server.temporaryDirectory()
         defer { Server.removeTree(home) }

@@ -139,10 +139,10 @@ extension Shard {
         let source = unsafe words[1]
         let target = unsafe words[2]
         let found = unsafe look(source, context, into: &out)
-        if case .refused = found { return true }
         guard case .record(let record) = found else {
-            // A source that expires or is evicted midway takes its target with it.
+            // A source that expires, is evicted or is closed midway takes its target with it.
             if walk.isChanging { unsafe discardParts(of: target, context) }
+            if case .refused = found { return true }
             if walk.isChanging { out.ok() } else { out.error("ERR no such key") }
             return true
         }
@@ -153,7 +153,7 @@ extension Shard {
             // Both changes need log space. With space for only one, the record would exist under
             // both keys.
             guard
-                storesInSteps(walk, valueBytes: record.valueCount)
+                copiesInSteps(walk, record)
                     || hasLogRoom(changes: 2, valueBytes: record.valueCount)
             else {
                 writeFailure(.unwritable, into: &out)
@@ -166,7 +166,10 @@ extension Shard {
         case .done: break
         }
         guard unsafe write(command(.delete, source, context), context, .renameFrom, into: &out)
-        else { return true }
+        else {
+            if walk.isChanging { unsafe discardParts(of: target, context) }
+            return true
+        }
         if onlyNew { out.integer(1) } else { out.ok() }
         return true
     }
@@ -201,21 +204,25 @@ extension Shard {
         return writing(context.table, context.asker).covers(record)
     }
 
+    /// Only lists and collections can be written in parts.
+    private mutating func copiesInSteps(_ walk: MembersWalk, _ record: Record) -> Bool {
+        guard record.kind == .list || record.kind.hasMembers else { return false }
+        return storesInSteps(walk, valueBytes: unsafe record.written.count)
+    }
+
     /// Copies a record's value and expiry to another key, or the next part of them.
     private mutating func copy(
         _ walk: inout MembersWalk, _ record: Record, to key: UnsafeRawBufferPointer,
         _ context: RESPContext, _ event: KeyEvent, into out: inout RESPWriter
     ) -> Storing {
         let expiry: Expiry = record.expiresAt == 0 ? .never : .at(record.expiresAt)
-        if storesInSteps(walk, valueBytes: unsafe record.written.count) {
+        if copiesInSteps(walk, record) {
             if record.kind == .list {
                 return unsafe storeNext(
                     &walk, ListForm(record.value), as: key, context, expiry, event, into: &out)
             }
-            if record.kind.hasMembers {
-                return unsafe storeNext(
-                    &walk, Members(record.value), as: key, context, expiry, event, into: &out)
-            }
+            return unsafe storeNext(
+                &walk, Members(record.value), as: key, context, expiry, event, into: &out)
         }
         // Copy the value out first: the value to store must not be inside the arena.
         let resp = unsafe resp
@@ -274,10 +281,10 @@ extension Shard {
             return true
         }
         let found = unsafe look(words[1], context, into: &out)
-        if case .refused = found { return true }
         guard case .record(let record) = found else {
-            // A source that expires or is evicted midway takes its target with it.
+            // A source that expires, is evicted or is closed midway takes its target with it.
             if walk.isChanging { unsafe discardParts(of: words[2], target) }
+            if case .refused = found { return true }
             out.integer(walk.isChanging ? 1 : 0)
             return true
         }

@@ -31,8 +31,27 @@ extension Shard {
         }
         // The log reserves at most this much at once, and grows as the parts are written.
         let asked = min(bytes + bytes / 4, 32 << 20)
-        if hasLogRoom(changes: 2, valueBytes: asked) { return true }
+        // Other clients may fill the log between two parts, so `discardParts` gets its room now.
+        if hasLogRoom(changes: 2, valueBytes: asked),
+            keepLogRoom(Self.logBytes(changes: 1), for: store.logMark.transaction)
+        {
+            return true
+        }
         writeFailure(.unwritable, into: &out)
+        return false
+    }
+
+    /// Whether memory has room for a value that replaces another. The first part destroys the old
+    /// value, so a refusal must come before it. A growing value takes up to twice its size.
+    private mutating func canReplace(
+        _ key: UnsafeRawBufferPointer, _ context: RESPContext, bytes: Int,
+        into out: inout RESPWriter
+    ) -> Bool {
+        guard !settings.evicts, unsafe isThere(key, context) else { return true }
+        let target = unsafe Key(context.table, key, store.keyspace.hashing)
+        let freed = store.keyspace.get(target, at: turn.wallMs)?.valueCount ?? 0
+        if store.keyspace.freeBytes >= 2 * bytes - freed { return true }
+        writeFailure(.outOfMemory, into: &out)
         return false
     }
 
@@ -46,9 +65,12 @@ extension Shard {
         return false
     }
 
-    /// Deletes the parts written so far, so that nobody takes them for the whole value.
+    /// Deletes the parts written so far, so that nobody takes them for the whole value. The log
+    /// cannot refuse this: `canBegin` has reserved the room.
     mutating func discardParts(of key: UnsafeRawBufferPointer, _ context: RESPContext) {
-        let reply = unsafe change(command(.delete, key, context))
+        let deletion = unsafe command(.delete, key, context)
+        let reply = store.keyspace.run(deletion, at: turn.wallMs)
+        if store.keyspace.changeCount > 0 { recordChanges() }
         if reply.status == .deleted { unsafe resp.pointee.revealedWrite = reply.position }
     }
 
@@ -62,7 +84,9 @@ extension Shard {
     ) -> Storing {
         let all = 0..<members.count
         guard walk.isChanging else {
-            guard canBegin(members.bytes, context.asker, into: &out) else { return .refused }
+            guard unsafe canReplace(key, context, bytes: members.bytes, into: &out),
+                canBegin(members.bytes, context.asker, into: &out)
+            else { return .refused }
             walk.isChanging = true
             walk.steps = max(1, min(walk.steps, MemberBuffer.flatCountMax))
             var first = MemberBuffer()
@@ -109,7 +133,11 @@ extension Shard {
         _ walk: inout MembersWalk, _ list: ListForm, as key: UnsafeRawBufferPointer,
         _ context: RESPContext, _ expiry: Expiry, _ event: KeyEvent, into out: inout RESPWriter
     ) -> Storing {
-        if !walk.isChanging, !canBegin(list.used, context.asker, into: &out) { return .refused }
+        if !walk.isChanging {
+            guard unsafe canReplace(key, context, bytes: list.used, into: &out),
+                canBegin(list.used, context.asker, into: &out)
+            else { return .refused }
+        }
         let from = walk.cursor
         var isLast = false
         while !isLast, walk.cursor.place - from.place < Self.partBytes {
