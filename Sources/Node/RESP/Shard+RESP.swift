@@ -199,7 +199,9 @@ extension Shard {
         let step = unsafe arriving.parser.parse(
             here, session.pointee.limits, into: &arriving.arguments)
         switch step {
-        case .needMore: return count
+        case .needMore(let missing):
+            if missing > count { exemptFromShare(line, bytes: count) }
+            return count
         case .violation(let violation):
             unsafe violation.write(into: &state.pointee.out)
             line.flags.insert(.closeAfterReply)
@@ -256,7 +258,7 @@ extension Shard {
         }
         arriving.count += count
         switch unsafe arriving.skipper?.skip(UnsafeRawBufferPointer(start: bytes, count: count)) {
-        case .needMore: break
+        case .needMore: exemptFromShare(line, bytes: count)
         case .malformed, nil: line.flags.insert(.closeAfterReply)
         case .end(let used):
             dropArrivingCommand(line)

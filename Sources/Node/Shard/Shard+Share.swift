@@ -26,6 +26,12 @@ extension Shard {
         line.turnRequests = min(line.turnRequests, 0)
     }
 
+    /// Bytes that are only collected or skipped do not count towards the share. Setting them aside
+    /// for the next turn would take longer than using them now.
+    func exemptFromShare(_ line: Line, bytes: Int) {
+        line.turnBytes &+= Int32(truncatingIfNeeded: bytes)
+    }
+
     /// Resumes the connections that had input left when their share ended. If there is no time for
     /// some of them, they come first in the next turn.
     mutating func resumeRunnable() {
