@@ -11,8 +11,6 @@
         /// io_uring: a receive is in flight. epoll: the socket may have bytes to read.
         static let receiving = Flags(rawValue: 1 << 2)
         static let sending = Flags(rawValue: 1 << 3)
-        /// io_uring: a cancel is in flight.
-        static let cancelling = Flags(rawValue: 1 << 4)
         static let closing = Flags(rawValue: 1 << 5)
         /// Waits in a list: for a receive buffer (io_uring), for its turn to be read (epoll).
         static let listed = Flags(rawValue: 1 << 6)
@@ -36,7 +34,7 @@
 /// The user data of a kernel operation: its kind, the socket's slot and the slot's generation. The
 /// generation identifies a completion that outlives its socket.
 struct Operation {
-    enum Kind: UInt8 { case none, accept, receive, send, watch, cancel, wake }
+    enum Kind: UInt8 { case none, accept, receive, send, watch, wake }
 
     static let generationMask: UInt32 = 0xff_ffff
 

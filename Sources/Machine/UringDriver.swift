@@ -223,12 +223,7 @@ import Glibc
         let endpoint = unsafe endpoints + Int(index)
         guard unsafe endpoint.pointee.flags.contains(.wantsReceive) else { return }
         unsafe endpoint.pointee.flags.remove(.wantsReceive)
-        guard unsafe endpoint.pointee.flags.contains(.receiving) else { return }
-        let target = unsafe Operation(
-            .receive, index: index, generation: endpoint.pointee.generation)
-        let sqe = unsafe nextSubmission()
-        unsafe io_uring_prep_cancel64(sqe, target.rawValue, 0)
-        unsafe sqe.pointee.user_data = Operation(.none, index: index, generation: 0).rawValue
+        if unsafe endpoint.pointee.flags.contains(.receiving) { cancel(.receive, of: index) }
     }
 
     mutating func send(_ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
@@ -256,15 +251,9 @@ import Glibc
         if unsafe endpoint.pointee.flags.contains(.blocked) {
             unsafe endpoint.pointee.flags.subtract([.sending, .blocked])
         }
-        if unsafe !endpoint.pointee.flags.isDisjoint(with: [.receiving, .sending, .watching]) {
-            unsafe endpoint.pointee.flags.insert(.cancelling)
-            let sqe = unsafe nextSubmission()
-            unsafe io_uring_prep_cancel_fd(
-                sqe, endpoint.pointee.fd, UInt32(IORING_ASYNC_CANCEL_ALL))
-            unsafe sqe.pointee.user_data =
-                unsafe Operation(.cancel, index: index, generation: endpoint.pointee.generation)
-                .rawValue
-        }
+        // A send never waits in the kernel, so it needs no cancellation.
+        if unsafe endpoint.pointee.flags.contains(.receiving) { cancel(.receive, of: index) }
+        if unsafe endpoint.pointee.flags.contains(.watching) { cancel(.watch, of: index) }
         closeIfReaped(index)
     }
 
@@ -363,11 +352,6 @@ import Glibc
         case .send: sent(operation, result: result)
         case .watch: becameWritable(operation, more: more)
         case .accept: accepted(listener: operation.index, result: result, more: more)
-        case .cancel:
-            let endpoint = unsafe endpoints + Int(operation.index)
-            guard isCurrent(operation) else { return }
-            unsafe endpoint.pointee.flags.remove(.cancelling)
-            closeIfReaped(operation.index)
         case .wake:
             batch.append(Completion(.woken, index: 0))
             armWake()
@@ -542,6 +526,16 @@ import Glibc
             unsafe Operation(.send, index: index, generation: endpoint.pointee.generation).rawValue
     }
 
+    /// The kernel finds an operation by its user data in a hash table. To cancel by descriptor, it
+    /// would search the operations of all sockets.
+    private mutating func cancel(_ kind: Operation.Kind, of index: UInt32) {
+        let generation = unsafe endpoints[Int(index)].generation
+        let target = Operation(kind, index: index, generation: generation)
+        let sqe = unsafe nextSubmission()
+        unsafe io_uring_prep_cancel64(sqe, target.rawValue, 0)
+        unsafe sqe.pointee.user_data = Operation(.none, index: index, generation: 0).rawValue
+    }
+
     private mutating func armWake() {
         let sqe = unsafe nextSubmission()
         unsafe io_uring_prep_read(sqe, waker.fd, wakeCount, 8, 0)
@@ -570,7 +564,7 @@ import Glibc
 
     private mutating func closeIfReaped(_ index: UInt32) {
         let endpoint = unsafe endpoints + Int(index)
-        let pending: Endpoint.Flags = [.receiving, .sending, .watching, .cancelling]
+        let pending: Endpoint.Flags = [.receiving, .sending, .watching]
         guard unsafe endpoint.pointee.flags.isDisjoint(with: pending) else { return }
         unsafe Glibc.close(endpoint.pointee.fd)
         // A parked socket's index stays in the queue and is skipped when its turn comes.

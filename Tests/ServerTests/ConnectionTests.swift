@@ -95,6 +95,22 @@ import Testing
         #expect(served == ["{\"shard\":0}": 5, "{\"shard\":1}": 5])
     }
 
+    @Test func `closing a connection costs no more because thousands are open`() throws {
+        /// The server's time for closing them all.
+        func ticks(_ io: IODriver) throws -> Int {
+            let server = try Server.start(io: io, ["--idle-timeout", "300"])
+            let clients = try (0..<6000).map { _ in try RESPCaller(server) }
+            for client in clients { _ = try client.ask("PING") }
+            let before = server.figures.ticks
+            #expect(try clients[0].ask("CLIENT", "KILL", "TYPE", "normal") == "5999")
+            try eventually { server.figures.descriptors < 100 }
+            return withExtendedLifetime(clients) { server.figures.ticks - before }
+        }
+        let (uring, epoll) = (try ticks(.uring), try ticks(.epoll))
+        print("6,000 disconnects: \(uring) ticks on io_uring, \(epoll) on epoll")
+        #expect(uring <= 3 * epoll + 15)
+    }
+
     /// All of them idle at once, because this is a test that has to wait.
     @Test func `an idle server sleeps`() throws {
         let servers = try NodeShape.allCases.map { shape in
