@@ -140,7 +140,7 @@ extension Shard {
         let target = unsafe words[2]
         let found = unsafe look(source, context, into: &out)
         guard case .record(let record) = found else {
-            // A source that expires, is evicted or is closed midway takes its target with it.
+            // The source has expired, was evicted or may no longer be read. No part may stay.
             if walk.isChanging { unsafe discardParts(of: target, context) }
             if case .refused = found { return true }
             if walk.isChanging { out.ok() } else { out.error("ERR no such key") }
@@ -165,10 +165,12 @@ extension Shard {
         case .refused: return true
         case .done: break
         }
-        guard unsafe write(command(.delete, source, context), context, .renameFrom, into: &out)
-        else {
-            if walk.isChanging { unsafe discardParts(of: target, context) }
-            return true
+        if walk.isChanging {
+            unsafe deleteAfterParts(source, context)
+            if notifies { unsafe notify(.renameFrom, source, context) }
+        } else {
+            let deletion = unsafe command(.delete, source, context)
+            guard write(deletion, context, .renameFrom, into: &out) else { return true }
         }
         if onlyNew { out.integer(1) } else { out.ok() }
         return true
@@ -282,7 +284,7 @@ extension Shard {
         }
         let found = unsafe look(words[1], context, into: &out)
         guard case .record(let record) = found else {
-            // A source that expires, is evicted or is closed midway takes its target with it.
+            // The source has expired, was evicted or may no longer be read. No part may stay.
             if walk.isChanging { unsafe discardParts(of: words[2], target) }
             if case .refused = found { return true }
             out.integer(walk.isChanging ? 1 : 0)

@@ -31,7 +31,7 @@ extension Shard {
         }
         // The log reserves at most this much at once, and grows as the parts are written.
         let asked = min(bytes + bytes / 4, 32 << 20)
-        // Other clients may fill the log between two parts, so `discardParts` gets its room now.
+        // Other clients may fill the log between two parts, so `deleteAfterParts` gets its room now.
         if hasLogRoom(changes: 2, valueBytes: asked),
             keepLogRoom(Self.logBytes(changes: 1), for: store.logMark.transaction)
         {
@@ -60,15 +60,22 @@ extension Shard {
     private mutating func canContinue(
         _ key: UnsafeRawBufferPointer, _ context: RESPContext, into out: inout RESPWriter
     ) -> Bool {
-        if unsafe isThere(key, context) { return true }
+        let target = unsafe Key(context.table, key, store.keyspace.hashing)
+        if store.keyspace.get(target, at: turn.wallMs) != nil { return true }
         writeFailure(.outOfMemory, into: &out)
         return false
     }
 
-    /// Deletes the parts written so far, so that nobody takes them for the whole value. The log
-    /// cannot refuse this: `canBegin` has reserved the room.
+    /// Deletes the parts written so far, so that nobody takes them for the whole value.
     mutating func discardParts(of key: UnsafeRawBufferPointer, _ context: RESPContext) {
-        let deletion = unsafe command(.delete, key, context)
+        unsafe deleteAfterParts(key, context)
+    }
+
+    /// The one delete that may follow the parts. Nothing can refuse it: `canBegin` has reserved its
+    /// room in the log, and the client had the permission when the command began.
+    mutating func deleteAfterParts(_ key: UnsafeRawBufferPointer, _ context: RESPContext) {
+        var deletion = unsafe command(.delete, key, context)
+        deletion.reach = .all
         let reply = store.keyspace.run(deletion, at: turn.wallMs)
         if store.keyspace.changeCount > 0 { recordChanges() }
         if reply.status == .deleted { unsafe resp.pointee.revealedWrite = reply.position }
