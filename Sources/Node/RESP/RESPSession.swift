@@ -180,7 +180,7 @@ enum PartStep: UInt8 {
 
     /// Where the words of a command are.
     enum Place {
-        /// `block` is an index in `fullBlocks`; their count stands for `words`.
+        /// `block` is an index in `fullBlocks`. One past the last index means `words`.
         case packed(block: Int, offset: Int)
         case adopted(index: Int)
     }
@@ -243,7 +243,7 @@ enum PartStep: UInt8 {
         _ facts: CommandFacts, _ context: RESPContext, _ command: ArrivingCommand
     ) -> Bool {
         if let held, !held.grow(by: Self.bytes(adopting: command)) { return false }
-        bytes += command.count
+        bytes += command.words.packedBytes
         entries.append(Entry(facts: facts, context: context, place: .adopted(index: adopted.count)))
         adopted.append(command)
         return true

@@ -66,7 +66,7 @@ extension Shard {
         let context = unsafe session.pointee.context
         let isQueued: Bool?
         if let arrived = unsafe session.pointee.arriving,
-            arrived.count >= CommandQueue.adoptedBytesMin
+            words.packedBytes >= CommandQueue.adoptedBytesMin
         {
             isQueued = unsafe session.pointee.queue?.adopt(facts, context, arrived)
         } else {

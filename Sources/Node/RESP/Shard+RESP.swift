@@ -200,7 +200,7 @@ extension Shard {
             here, session.pointee.limits, into: &arriving.arguments)
         switch step {
         case .needMore(let missing):
-            if missing > count { exemptFromShare(line, bytes: count) }
+            exemptFromShare(line, bytes: count, missing: missing)
             return count
         case .violation(let violation):
             unsafe violation.write(into: &state.pointee.out)
@@ -258,7 +258,8 @@ extension Shard {
         }
         arriving.count += count
         switch unsafe arriving.skipper?.skip(UnsafeRawBufferPointer(start: bytes, count: count)) {
-        case .needMore: exemptFromShare(line, bytes: count)
+        case .needMore:
+            exemptFromShare(line, bytes: count, missing: arriving.skipper?.missingBytes ?? 0)
         case .malformed, nil: line.flags.insert(.closeAfterReply)
         case .end(let used):
             dropArrivingCommand(line)

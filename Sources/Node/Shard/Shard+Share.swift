@@ -26,10 +26,10 @@ extension Shard {
         line.turnRequests = min(line.turnRequests, 0)
     }
 
-    /// Bytes that are only collected or skipped do not count towards the share. Setting them aside
-    /// for the next turn would take longer than using them now.
-    func exemptFromShare(_ line: Line, bytes: Int) {
-        line.turnBytes &+= Int32(truncatingIfNeeded: bytes)
+    /// Bytes in the middle of a long argument do not count towards the share. They need no parsing,
+    /// and setting them aside for the next turn would take longer than using them now.
+    func exemptFromShare(_ line: Line, bytes: Int, missing: Int) {
+        if missing > bytes { line.turnBytes &+= Int32(truncatingIfNeeded: bytes) }
     }
 
     /// Resumes the connections that had input left when their share ended. If there is no time for

@@ -18,6 +18,9 @@ public struct RESPSkipper {
 
     public init() {}
 
+    /// The bytes that the current argument still lacks.
+    public var missingBytes: Int { state == .word ? number : 0 }
+
     /// Takes the next piece of a command that is an array of bulk strings.
     public mutating func skip(_ bytes: UnsafeRawBufferPointer) -> Step {
         var at = 0
