@@ -90,7 +90,7 @@ import Testing
         #expect(outputs.suffix(2) == [.passedOver(2), .arrive(hasMajority: false)])
     }
 
-    @Test func `a node that makes contact late lets others go first, and waits the whole time`() {
+    @Test func `doubt restarts the timeout and lets others go first`() {
         var home = Self.asking([2])
         home.doubt(at: 5000)
         home.asked(by: 2, ticket: 9)

@@ -210,7 +210,7 @@ extension LoginAnswer {
     }
 
     @Test func `a desk ends with hashes queued and waits for one at most`() {
-        // The thread that hashes has a low priority, so one hash may take many times another's time.
+        // The hashing thread has a low priority, so the time of a hash varies widely.
         let isSoon = (0..<5).contains { _ in endsBeforeItsQueueIsDone() }
         #expect(isSoon)
     }

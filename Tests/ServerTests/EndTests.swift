@@ -60,7 +60,7 @@ import Testing
             "GET /health HTTP/1.1\r\nHost: t\r\n\r\n" + head + String(keys.prefix(5)))
         #expect(server.answers)
         // The client's own shard has to have read the head: a connection without a request is closed.
-        // The head came in one piece with the request that is answered here.
+        // The head was sent together with GET /health, so this reply shows that it has.
         #expect(try client.reply().status == 200)
         nap(ms: 200)
         server.signal(SIGTERM)

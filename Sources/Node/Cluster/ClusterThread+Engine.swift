@@ -122,8 +122,8 @@ extension ClusterThread {
         }
     }
 
-    /// Only one read of a chain is in flight. Each reply starts the next read, so a repeated
-    /// request would fetch the rest of the chain again, and delay all other replies.
+    /// At most one read per chain is in flight. Each reply starts the next read, so a second
+    /// request would fetch the rest of the chain twice.
     private func readChain(of origin: Origin, after sequence: UInt64) {
         for case .chain(let other) in asked.values where other == origin { return }
         link?.read("e.\(origin)", after: sequence, ticket: ticket(for: .chain(origin)))
