@@ -95,7 +95,9 @@ import Testing
         #expect(served == ["{\"shard\":0}": 5, "{\"shard\":1}": 5])
     }
 
-    @Test func `closing a connection costs no more because thousands are open`() throws {
+    /// A debug build spends more time in its own code than the kernel's search took.
+    @Test(.enabled(if: environment("NEEDLETAIL_BINARY")?.contains("release") == true))
+    func `closing a connection costs no more because thousands are open`() throws {
         /// The server's time for closing them all.
         func ticks(_ io: IODriver) throws -> Int {
             let server = try Server.start(io: io, ["--idle-timeout", "300"])
