@@ -393,6 +393,26 @@ import Wire
         }
     }
 
+    @Test func `a record without an owner is seen by the same clients on every shard`() throws {
+        let server = try NodeShape(io: .epoll, shards: 2).start(
+            environment: ["JWT_SECRET=\(TableNode.jwtSecret)"])
+        let admin = try Server.signed("operator", "--admin")
+        let writer = try RESPCaller(server)
+        let forwarded = "X-Forwarded-For: 192.0.2.1\r\n"
+        let readers = [
+            (200, Caller(try server.connect(), nil), ""),
+            (401, Caller(try server.connect(), nil), "Origin: https://example.org\r\n"),
+            (401, Caller(try server.connect(), nil), forwarded),
+            (200, Caller(try server.connect(), admin), forwarded),
+        ]
+        for key in 0..<20 {
+            #expect(try writer.ask("SET", "k\(key)", "v") == "OK")
+            for (status, reader, headers) in readers {
+                for _ in 0..<2 { expect(status, try reader.get("/default/key/k\(key)", headers)) }
+            }
+        }
+    }
+
     private func overRESP(_ who: Who, _ node: TableNode) throws -> RESPCaller {
         switch who {
         case .nobody: try RESPCaller(node.server)

@@ -15,6 +15,11 @@ extension Shard {
     /// WebSocket configuration passes on neither their address nor the requested host. But the
     /// proxy runs as another user.
     mutating func isLocal(_ line: Line, _ request: borrowing Request) -> Bool {
+        hasLocalHead(request) && isOwnUser(line)
+    }
+
+    /// The part of `isLocal` that depends only on the header fields.
+    mutating func hasLocalHead(_ request: borrowing Request) -> Bool {
         guard settings.isLocalMode, !isForwarded(request),
             let host = unsafe request.field(.host), unsafe Self.isThisMachine(host.bytes)
         else { return false }
@@ -24,7 +29,7 @@ extension Shard {
             if rest.begins(with: "https://") { rest = rest.extracting(8..<rest.byteCount) }
             guard Self.isThisMachine(rest) else { return false }
         }
-        return isOwnUser(line)
+        return true
     }
 
     /// A web page can point its own host name at this machine (DNS rebinding), but it cannot use

@@ -27,12 +27,18 @@ import Wire
 /// In all other cases (no such key, a value that is not JSON, a record that is not on disk yet) the
 /// key's shard takes the general path, which gives the same reply.
 extension Shard {
-    /// Forwards a read to the key's shard. False: the request has to wait.
+    /// Forwards a read to the key's shard. False: the general path has to take the request.
     mutating func askRead(
         _ line: Line, _ name: UnsafeRawBufferPointer, _ table: TableNumber, hash: UInt64,
         of target: Int, _ section: HTTPHeadMemo.Section
     ) -> Bool {
         let headBytes = MemoryLayout<Message.Read>.size
+        // Even in an open table, not everybody sees the records that have no owner.
+        guard
+            var asker = http.callers.asker(
+                section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)
+        else { return false }
+        if http.callers.hasLocalHead(section), isOwnUser(line) { asker = asker.adding(.ownerless) }
         guard mail.pending.hasFreeForRequest,
             mayAwaitMore(line),
             let place = unsafe mailbox(to: target).reserve(headBytes &+ name.count)
@@ -42,7 +48,8 @@ extension Shard {
         let ticket = unsafe awaitAnswer(
             line, accepted.map { unsafe ReplyShape(accepting: $0) } ?? [])
         unsafe place.storeBytes(
-            of: Message.Read(table: table, hash: hash, ticket: ticket), as: Message.Read.self)
+            of: Message.Read(table: table, hash: hash, ticket: ticket, asker: asker),
+            as: Message.Read.self)
         unsafe (place + headBytes).copyMemory(
             from: name.baseAddress.unsafelyUnwrapped, byteCount: name.count)
         return true
@@ -100,8 +107,9 @@ extension Shard {
             mailbox(to: shard).trim(to: headBytes &+ size.count)
             return true
         }
-        let work = unsafe TableWork(
+        var work = unsafe TableWork(
             kind: .get, table: read.head.table, hash: read.head.hash, key: key.bytes)
+        work.asker = read.head.asker
         let outcome = carryOut(work)
         if mayAnswer(outcome) {
             postAnswer(outcome, to: shard, ticket: read.head.ticket)

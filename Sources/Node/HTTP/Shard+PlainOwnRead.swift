@@ -33,7 +33,8 @@ extension Shard {
         let asked = unsafe parseOwnReads(line, bytes, count: count)
         guard asked > 0,
             let asker = unsafe http.callers.asker(
-                reads.pointee.section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)
+                reads.pointee.section, nowMs: turn.wallMs, ends: accounts.authenticator.ends),
+            asker.isSignedIn
         else { return 0 }
         let user = store.owners.identifier(of: asker.principal.rawValue)
         guard let table = ownTable(of: user) else { return 0 }

@@ -81,7 +81,8 @@ import Wire
     private(set) var number = UInt32.max
     private(set) var name = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
 
-    /// Caches an owner's name for replies. False: the name needs JSON escapes, and is not cached.
+    /// Caches an owner's name for replies. False: the name needs JSON escapes, or the record has no
+    /// owner. Only the general path checks who may read a record without an owner.
     mutating func remember(_ number: UInt32, _ owners: OwnerNumbers) -> Bool {
         let name = unsafe owners.name(of: number)
         guard name.count > 0, unsafe LooseText.isWord(name) else { return false }

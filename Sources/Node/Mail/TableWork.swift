@@ -145,13 +145,14 @@ enum Message {
         var valueMemory: UnsafeMutableRawPointer?
     }
 
-    /// A GET of a key that everybody may read, without fields that change the reply. The key
+    /// A GET of a key in an open table, without fields that change the reply. The key
     /// follows.
     struct Read {
         var kind = Kind.read
         var table: TableNumber
         var hash: UInt64
         var ticket: UInt64
+        var asker: Asker
     }
 
     /// The whole HTTP reply to a `Read`, from its status line on.

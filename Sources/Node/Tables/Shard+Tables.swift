@@ -24,8 +24,11 @@ extension Shard {
         }
         unsafe work.ifMatch = unsafe request.field(.ifMatch)
         unsafe work.ifNoneMatch = unsafe request.field(.ifNoneMatch)
-        if !identify(request, &work), work.kind != .get {
-            return replyError(line, shape, .unauthorized, tokenRefusal(request))
+        if !identify(request, &work) {
+            guard work.kind == .get else {
+                return replyError(line, shape, .unauthorized, tokenRefusal(request))
+            }
+            if unsafe state.pointee.shardCount > 1 { rememberCaller(Credential(), of: request) }
         }
         if isInCluster, work.kind != .get { shape.insert(.withToken) }
         guard let consistency = request.consistency else {
@@ -75,7 +78,7 @@ extension Shard {
         case .nobody, .invalid: return false
         case let caller:
             work.asker = caller.asker
-            if request.method == .get { rememberCaller(credential(of: caller)) }
+            if request.method == .get { rememberCaller(credential(of: caller), of: request) }
             if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }
             return true
         }
