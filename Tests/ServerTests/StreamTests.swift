@@ -1,3 +1,4 @@
+import Glibc
 import TestClient
 import Testing
 
@@ -175,16 +176,33 @@ extension TableNode {
     func `a value larger than all that is remembered is told, and what follows it`(
         _ shape: NodeShape
     ) throws {
-        let node = try TableNode.shared(shape)
-        let table = node.table()
-        let alice = try node.asAlice()
-        let feed = try node.feed("/\(table)/subscribe/k")
-        let long = JSON.quoted(String(repeating: "x", count: 2_000_000))
-        for version in [1, 3, 5] {
-            expect(201, try alice.put("/\(table)/key/k", long))
-            #expect(try feed.next(1)[0].version == version)
-            expect(201, try alice.put("/\(table)/key/k", "1"))
-            #expect(try feed.next(1)[0].version == version + 1)
+        // On a shared node, other tests can fill a mailbox. Such a value then causes a `reset`.
+        let server = try shape.start()
+        let writer = try RESPCaller(server)
+        let feed = try Feed(try server.connect(), "/default/subscribe/k")
+        let long = String(repeating: "x", count: 2_000_000)
+        for version in 1...6 {
+            #expect(try writer.ask("SET", "k", version % 2 == 1 ? long : "1") == "OK")
+            let event = try feed.next(1)[0]
+            #expect(event.version == version, "\(event)")
+        }
+    }
+
+    @Test(arguments: IODriver.allCases)
+    func `a long event that meets a heartbeat does not make its listener lag`(_ io: IODriver) throws
+    {
+        let server = try Server.start(io: io, ["--heartbeat", "100ms", "--stream-buffer", "1KiB"])
+        let writer = try RESPCaller(server)
+        let feed = try Feed(try server.connect(), "/default/subscribe/k")
+        for version in 1...5 {
+            // The write and the heartbeat are due in the same turn.
+            server.signal(SIGSTOP)
+            try writer.say("SET", "k", String(repeating: "x", count: 2000))
+            usleep(150_000)
+            server.signal(SIGCONT)
+            _ = try writer.hear()
+            let event = try feed.next(1)[0]
+            #expect(event.version == version, "\(event)")
         }
     }
 

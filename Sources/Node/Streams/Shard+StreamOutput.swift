@@ -18,12 +18,17 @@ extension Shard {
     /// streams whose event ids differ.
     private static let copiedDataMax = 8 * 1024
     private static let chunkRoom = 10
+    /// A stream that holds no more than this counts as empty: a heartbeat is shorter, and any
+    /// event is longer.
+    private static let emptyBytesMax: UInt32 = 32
 
     /// Whether a stream may buffer `count` more bytes. An empty stream may buffer an event of any
     /// length, unless client memory is used up.
     mutating func canHold(_ stream: UnsafeMutablePointer<Stream>, _ count: Int) -> Bool {
         let memory = unsafe state.pointee.clientMemory.hasRoom(0)
-        if unsafe stream.pointee.heldBytes == 0 { return memory || count <= Self.copiedDataMax }
+        if unsafe stream.pointee.heldBytes <= Self.emptyBytesMax {
+            return memory || count <= Self.copiedDataMax
+        }
         return unsafe Int(stream.pointee.heldBytes) + count <= settings.streamBufferBytes && memory
             && streams.audience.pieces.count < Audience.piecesMax / 2
     }
