@@ -147,6 +147,31 @@ def a_copy_whose_keys_are_evicted_midway_is_whole_or_absent(nodes, spare):
 
 
 @BRIEF.append
+def a_long_copy_tells_the_truth_when_its_source_goes_midway(nodes, spare):
+    with members(1, [spare.command[0], "--eviction", "lru", "--max-memory", "24MB"]) as (node,):
+        node.start(None, "--shards", "1").wait_ready()
+        redis = Redis(node)
+
+        def fill(thousands):
+            redis("FLUSHALL")
+            redis.pipeline(*[("RPUSH", "source", *["e" * 1000] * 500)] * (2 * thousands))
+
+        for name in ["RENAME", "RENAMENX", "COPY"]:
+            for thousands in [7, 8]:
+                fill(thousands)
+                try:
+                    redis(name, "source", "target")
+                    same(redis("LLEN", "target"), 1000 * thousands)
+                except Refusal as refusal:
+                    same(str(refusal)[:3], "OOM")
+        for ms in [1, 2, 3]:
+            fill(4)
+            # The source may also expire before the command begins.
+            with suppress(Refusal):
+                same(Redis(node).pipeline(("PEXPIRE", "source", ms), ("RENAMENX", "source", "target")), [1, 1])
+
+
+@BRIEF.append
 def a_transaction_selects_a_bounded_number_of_tables_by_name(nodes, spare):
     redis = Redis(nodes[0])
     redis.pipeline(("MULTI",), *[("SELECT", "flights")] * 1024)

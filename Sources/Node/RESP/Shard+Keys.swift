@@ -140,10 +140,14 @@ extension Shard {
         let target = unsafe words[2]
         let found = unsafe look(source, context, into: &out)
         guard case .record(let record) = found else {
-            // The source has expired, was evicted or may no longer be read. No part may stay.
-            if walk.isChanging { unsafe discardParts(of: target, context) }
-            if case .refused = found { return true }
-            if walk.isChanging { out.ok() } else { out.error("ERR no such key") }
+            guard unsafe endWithoutSource(walk, found, target, context, into: &out) else {
+                return true
+            }
+            guard walk.isChanging else {
+                out.error("ERR no such key")
+                return true
+            }
+            if onlyNew { out.integer(1) } else { out.ok() }
             return true
         }
         if !walk.isChanging {
@@ -206,6 +210,22 @@ extension Shard {
         return writing(context.table, context.asker).covers(record)
     }
 
+    /// Ends a copy whose source is missing or may not be read, and deletes the parts written so
+    /// far. False: the error has been written.
+    ///
+    /// A source that expired midway is no error, because the whole copy would have expired with it.
+    private mutating func endWithoutSource(
+        _ walk: MembersWalk, _ found: Found, _ target: UnsafeRawBufferPointer,
+        _ context: RESPContext, into out: inout RESPWriter
+    ) -> Bool {
+        if walk.isChanging { unsafe deleteAfterParts(target, context) }
+        if case .refused = found { return false }
+        let hasExpired = walk.sourceExpiresAt != 0 && walk.sourceExpiresAt <= turn.wallMs
+        guard walk.isChanging, settings.evicts, !hasExpired else { return true }
+        writeFailure(.outOfMemory, into: &out)
+        return false
+    }
+
     /// Only lists and collections can be written in parts.
     private mutating func copiesInSteps(_ walk: MembersWalk, _ record: Record) -> Bool {
         guard record.kind == .list || record.kind.hasMembers else { return false }
@@ -219,6 +239,7 @@ extension Shard {
     ) -> Storing {
         let expiry: Expiry = record.expiresAt == 0 ? .never : .at(record.expiresAt)
         if copiesInSteps(walk, record) {
+            walk.sourceExpiresAt = record.expiresAt
             if record.kind == .list {
                 return unsafe storeNext(
                     &walk, ListForm(record.value), as: key, context, expiry, event, into: &out)
@@ -284,10 +305,9 @@ extension Shard {
         }
         let found = unsafe look(words[1], context, into: &out)
         guard case .record(let record) = found else {
-            // The source has expired, was evicted or may no longer be read. No part may stay.
-            if walk.isChanging { unsafe discardParts(of: words[2], target) }
-            if case .refused = found { return true }
-            out.integer(walk.isChanging ? 1 : 0)
+            if unsafe endWithoutSource(walk, found, words[2], target, into: &out) {
+                out.integer(walk.isChanging ? 1 : 0)
+            }
             return true
         }
         if !walk.isChanging, !replaces, unsafe isThere(words[2], target) {

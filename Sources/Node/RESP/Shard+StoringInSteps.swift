@@ -66,13 +66,9 @@ extension Shard {
         return false
     }
 
-    /// Deletes the parts written so far, so that nobody takes them for the whole value.
-    mutating func discardParts(of key: UnsafeRawBufferPointer, _ context: RESPContext) {
-        unsafe deleteAfterParts(key, context)
-    }
-
-    /// The one delete that may follow the parts. Nothing can refuse it: `canBegin` has reserved its
-    /// room in the log, and the client had the permission when the command began.
+    /// Deletes the parts of a failed command, or the source of a finished RENAME. Nothing can
+    /// refuse this: `canBegin` has reserved its room in the log, and the client had the permission
+    /// when the command began.
     mutating func deleteAfterParts(_ key: UnsafeRawBufferPointer, _ context: RESPContext) {
         var deletion = unsafe command(.delete, key, context)
         deletion.reach = .all
@@ -129,7 +125,7 @@ extension Shard {
         }
         let count = unsafe edit(
             key, context, members.kind, edits, isLast ? event : nil, isSequel: true, into: &out)
-        if count == nil { unsafe discardParts(of: key, context) }
+        if count == nil { unsafe deleteAfterParts(key, context) }
         return count == nil ? .refused : isLast ? .done : .more
     }
 
@@ -166,7 +162,7 @@ extension Shard {
             command.splice = change
             command.isSequel = true
             isWritten = write(command, context, isLast ? event : nil, into: &out)
-            if !isWritten { unsafe discardParts(of: key, context) }
+            if !isWritten { unsafe deleteAfterParts(key, context) }
         } else {
             walk.isChanging = true
             unsafe ListForm.writeHead(

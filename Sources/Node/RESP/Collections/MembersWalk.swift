@@ -25,6 +25,8 @@ struct MembersWalk {
     var isChanging = false
     /// COPY and RENAME: the position up to which a list has been copied.
     var cursor = ListCursor(place: 0, index: 0)
+    /// COPY and RENAME: when the source expires; 0 if it does not.
+    var sourceExpiresAt: Int64 = 0
     /// The index of the current collection, and how many of its members have been visited.
     private var source = 0
     private var passed = 0
