@@ -57,6 +57,12 @@ enum EngineConfiguration {
             """
     }
 
+    /// Whether a configuration was written with other keys. False if a crash truncated it.
+    static func hasOtherKeys(_ text: [UInt8], than keys: ClusterKeys) -> Bool {
+        let words = String(decoding: text, as: UTF8.self).split { " \"\n".contains($0) }
+        return words.contains("system_account:") && !words.contains(keys.routePassword[...])
+    }
+
     /// Quotes a value. The engine may read an unquoted word as a number with a unit, or as a
     /// variable.
     private static func quoted(_ text: String) -> String {

@@ -1,3 +1,4 @@
+internal import COpenSSL
 internal import Glibc
 internal import Machine
 internal import Wire
@@ -109,14 +110,27 @@ final class EngineDialogue {
         }
     }
 
+    /// Removes an engine by its peer id. A leader that has restarted no longer knows the name of a
+    /// dead engine, and would answer `noSuchServer` while that engine still counts for majorities.
     func remove(_ nodeName: String) throws(EngineFailure) {
         let bytes = try ask(
-            "$JS.API.SERVER.REMOVE", "{\"peer\":\"\(nodeName)\"}", waitMs: Self.changeWaitMs)
+            "$JS.API.SERVER.REMOVE", "{\"peer_id\":\"\(Self.peerID(of: nodeName))\"}",
+            waitMs: Self.changeWaitMs)
         guard let answer = JetStreamAnswer.parse(bytes) else { throw Self.strange }
         // `noSuchServer` counts as success: the server was already removed.
         guard answer.errorCode == 0 || answer.errorCode == JetStreamAnswer.noSuchServer else {
             throw EngineFailure("the engine does not remove \(nodeName): \(answer.reason)")
         }
+    }
+
+    /// The id of a server in NATS' Raft groups: eight bytes of its name's SHA-256, each modulo 62.
+    private static func peerID(of nodeName: String) -> String {
+        let digits = Array("0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz")
+        let name = Array(nodeName.utf8)
+        var digest = [UInt8](repeating: 0, count: 32)
+        let isDone = unsafe EVP_Q_digest(nil, "SHA256", nil, name, name.count, &digest, nil)
+        invariant(isDone == 1, "OpenSSL has no SHA-256")
+        return String(digest.prefix(8).map { digits[Int($0) % digits.count] })
     }
 
     private static func member(

@@ -189,6 +189,14 @@ public final class EngineKeeper {
         return line.split(separator: 0).contains { Array($0) == ours }
     }
 
+    /// The path of the engine's configuration, if the last start wrote it with other keys.
+    public static func pathOfConfiguration(
+        in directory: String, withOtherKeysThan keys: ClusterKeys
+    ) -> String? {
+        let path = directory + "/engine/engine.conf"
+        return EngineConfiguration.hasOtherKeys(FileBytes.read(path) ?? [], than: keys) ? path : nil
+    }
+
     // MARK: Supervision
 
     public var isRunning: Bool {

@@ -265,3 +265,72 @@ def a_join_without_a_majority_names_the_dead_member_and_can_be_stopped(nodes, sp
         eventually(lambda: f"start {two.host}:{two.port} again" in three.log(), "the dead member is not named")
         three.process.terminate()
         same(three.process.wait(20), 1)
+
+
+@BRIEF.append
+def every_member_prints_a_token_for_the_admin(nodes, spare):
+    token = subprocess.check_output([spare.command[0], "token", "--admin", "--dir", nodes[2].directory], text=True)
+    nodes[0].expect(200, "PUT", "/printed", {"read": "admin"}, token.strip())
+
+
+@LONG.append
+def a_member_does_not_start_with_another_secret_unless_all_change_it(nodes, spare):
+    with members(2, spare.command[:3]) as (one, two):
+        one.start().wait_ready()
+        two.start(one).wait_ready()
+        two.drain()
+        one.environment = two.environment = {"CLUSTER_SECRET": "another secret of the tests"}
+        does_not_start(two.start(), "it differs from the last start's")
+        one.drain()
+        for node in one, two:
+            os.remove(node.directory + "/engine/engine.conf")
+            node.start()
+        for node in one, two:
+            node.wait_ready()
+        same(one.redis("SET", "changed", 1), "OK")
+        eventually(lambda: two.redis("GET", "changed") == "1", "the write does not arrive")
+
+
+def engine_count(node):
+    """How many engines count for a majority, as the node's engine has saved it."""
+    with open(node.directory + "/engine/streams/jetstream/SYSTEM/_js_/_meta_/peers.idx", "rb") as file:
+        return int.from_bytes(file.read(4), "little")
+
+
+@LONG.append
+def a_replaced_member_stops_counting_even_if_all_others_have_restarted(nodes, spare):
+    with members(3, spare.command[:3]) as (one, two, three):
+        one.start().wait_ready()
+        for node in two, three:
+            node.start(one).wait_ready()
+        eventually(lambda: engine_count(one) == 3, "the third engine does not join")
+        for _ in range(2):
+            three.wipe()
+            for node in one, two:
+                node.drain()
+                node.start().wait_ready()
+            three.start(one).wait_ready()
+            eventually(lambda: gauge(three, "engine_healthy") == 1, "the new engine does not join")
+            eventually(lambda: engine_count(one) == 3, "the dead engine still counts")
+
+
+@LONG.append
+def a_forgotten_member_that_returns_stops(nodes, spare):
+    with members(3, spare.command[:3]) as (one, two, three):
+        one.start().wait_ready()
+        for node in two, three:
+            node.start(one).wait_ready()
+        eventually(lambda: gauge(three, "engine_healthy") == 1, "the third engine does not join")
+        three.drain()
+        eventually(lambda: one.hears() == 2, "it is not declared dead")
+        same(one.redis("CLUSTER", "FORGET", three.name), "OK")
+        eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
+        same((three.start().process.wait(PATIENCE_S), "removed from the cluster" in three.log()), (0, True))
+
+
+@BRIEF.append
+def a_join_does_not_replace_a_living_member(nodes, spare):
+    spare.start(nodes[0], "--advertise", f"{nodes[1].host}:{nodes[1].port}")
+    eventually(lambda: "a living member has the address" in spare.log(), "the join does not wait")
+    spare.wipe()
+    same([node.hears() for node in nodes], [3, 3, 3])

@@ -24,6 +24,9 @@ public enum TokenPrinter {
     }
 
     private static func key(_ request: TokenRequest) throws(SystemError) -> [UInt8] {
+        if request.secret == nil, let cluster = try ClusterFile.read(request.directory) {
+            return cluster.signingKey
+        }
         // Only the node creates a key. A directory without one is the wrong directory.
         let path = request.directory + "/" + SigningKey.file.name
         if request.secret == nil, unsafe access(path, F_OK) != 0 {

@@ -22,7 +22,7 @@ struct ClusterDoor {
     private let directory: String
     private let log: Log
     private let engine: EngineSource
-    /// Reused from the join, because deriving the keys is slow.
+    /// Kept for the cluster's thread, because deriving the keys is slow.
     private var keys: ClusterKeys?
     /// The cluster's file with the flags of this start. A start that fails must not save them.
     private var unsaved: ClusterFile?
@@ -82,6 +82,15 @@ struct ClusterDoor {
             if let conflict = engineConflict(known.rules) {
                 throw SystemError("open \(directory)", EINVAL, hint: conflict)
             }
+            // With another secret the node would reach no member, and take them all for dead.
+            let keys = deriveKeys(from: secret)
+            if let path = EngineKeeper.pathOfConfiguration(in: directory, withOtherKeysThan: keys) {
+                throw SystemError(
+                    "CLUSTER_SECRET", EKEYREJECTED,
+                    hint:
+                        "it differs from the last start's: set that one. To change it, stop all "
+                        + "members and delete \(path) on each")
+            }
             return known
         }
         guard let member = configuration.join else { return nil }
@@ -98,8 +107,7 @@ struct ClusterDoor {
         } catch {
             throw SystemError("join \(member)", ENOENT, hint: "\(error)")
         }
-        let keys = ClusterKeys(secret: secret.exposed)
-        self.keys = keys
+        let keys = deriveKeys(from: secret)
         let joining = Joining(
             member: member, objection: objection, keys: keys, directory: directory, log: log)
         let name = Randomness.identifier().text
@@ -109,6 +117,12 @@ struct ClusterDoor {
                 origin: 0, nodeID: nodeID, address: address(host),
                 engineAddress: Self.text(host, enginePort), engineName: name)
         }
+    }
+
+    private mutating func deriveKeys(from secret: Options.Secret) -> ClusterKeys {
+        let derived = ClusterKeys(secret: secret.exposed)
+        keys = derived
+        return derived
     }
 
     /// Starts the cluster's thread, or lets the first node that joins start it. Called once the

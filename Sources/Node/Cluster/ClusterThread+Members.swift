@@ -1,5 +1,6 @@
 import Cluster
 import Engine
+import Glibc
 import Identity
 import Keyspace
 import Machine
@@ -80,6 +81,11 @@ extension ClusterThread {
             return answer(request, .refused("\(settings.address) was removed from its cluster"))
         }
         guard replica != nil else { return found(with: request) }
+        // The answer to an earlier attempt may have been lost.
+        for member in ledger.next.membership.members
+        where member.engineName == request.member.engineName {
+            return admit(member, request)
+        }
         guard isConnected, providedFor > 0 || ledger.next.membersSequence > 0 else {
             let why =
                 hasMajority ? "the cluster's engine has no leader yet" : whyMembersCannotChange
@@ -89,6 +95,20 @@ extension ClusterThread {
             return answer(request, .wait("the members regroup after CLUSTER FORGET with FORCE"))
         }
         var membership = ledger.next.membership
+        // Remove a dead engine before the new one joins. If both counted and the new one failed,
+        // the group could lose its majority for good.
+        let former = membership.members.first { $0.address == request.member.address }
+        if let former, members.isAlive(former.origin, at: nowMs) {
+            return answer(request, .wait("a living member has the address \(former.address)"))
+        }
+        if former != nil || (keeper != nil && !removals.isEmpty) {
+            guard hasMajority else { return answer(request, .wait(whyMembersCannotChange)) }
+            if let former {
+                membership.remove(former.origin, at: nowMs)
+                append(membership, for: nil)
+            }
+            return answer(request, .wait("the cluster is still removing a former member"))
+        }
         guard membership.add(request.member, at: nowMs) != nil else {
             return answer(request, .refused("the cluster has 255 members"))
         }
@@ -233,15 +253,12 @@ extension ClusterThread {
         }
     }
 
-    /// Handles this node's removal. Its data stays readable, but no member accepts its changes.
+    /// Stops this node after its removal, because no member would accept its writes.
     private func leave() {
         log.error(
             "removed from the cluster",
             ("hint", "to join again, start the node with an empty --dir and a member's address"))
-        exchange.view.withLock {
-            $0?.isCaughtUp = false
-            $0?.waitsFor = "it was removed from it"
-        }
+        kill(getpid(), SIGTERM)
         replica = nil
         link = nil
         isConnected = false

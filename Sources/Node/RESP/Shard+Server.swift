@@ -86,7 +86,7 @@ extension Shard {
         else { return out.error("ERR Unknown node") }
         if node.isMe { return out.error("ERR I tried hard but I can't forget myself...") }
         if node.isAlive {
-            return out.error("ERR That node is alive: stop it first, or it has to join anew")
+            return out.error("ERR That node is alive: stop it first")
         }
         let aliveCount = nodes.count(where: \.isAlive)
         if 2 * aliveCount > nodes.count {
