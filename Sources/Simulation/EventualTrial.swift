@@ -66,6 +66,8 @@ public struct EventualTrial {
     private struct Write {
         var entry: Entry
         var mayBeLost = false
+        /// A crash took the write from its node's outbox and disk. A later write may hide the loss.
+        var wasDropped = false
     }
 
     private static let keys: UInt8 = 5
@@ -257,6 +259,12 @@ public struct EventualTrial {
         nodes[index].isUp = false
         nodes[index].sync = nil
         nodes[index].records.crash(keeping: random.once(in: 2) ? 0 : random.below(20))
+        for entry in nodes[index].replica.outbox where entry.stamp.origin == nodes[index].origin {
+            guard nodes[index].records.records[entry.key].map({ $0.stamp < entry.stamp }) ?? true,
+                let place = writes.firstIndex(where: { $0.entry.stamp == entry.stamp })
+            else { continue }
+            writes[place].wasDropped = true
+        }
         excuseLosses()
     }
 
@@ -286,10 +294,11 @@ public struct EventualTrial {
         let unstored = Set(nodes[index].replica.outbox.map(\.stamp.rawValue))
         nodes[index].records = SimulatedRecords()
         nodes[index].records.mergesByArrival = flaw == .mergedByArrival
-        // Writes that have left the outbox are in `E`, unless they were trimmed since.
+        // Writes that have left the outbox are in `E`, unless they were dropped or trimmed.
         let mustSurvive = writes.filter {
             $0.entry.stamp.origin == old && !trimmed.contains(old) && !$0.mayBeLost
-                && !$0.entry.isSplice && !unstored.contains($0.entry.stamp.rawValue)
+                && !$0.wasDropped && !$0.entry.isSplice
+                && !unstored.contains($0.entry.stamp.rawValue)
         }
         excuseLosses()
         for write in mustSurvive {

@@ -60,6 +60,11 @@ private struct NoRecords: Records {
         _ = try EventualTrial.run(seed: 700_495_513)
     }
 
+    @Test func `a write that a crash took is not expected back after the loss of that disk`() throws
+    {
+        _ = try EventualTrial.run(seed: 702_891_527)
+    }
+
     @Test(arguments: [700_487_187, 800_633_908, 800_704_626] as [UInt64])
     func `a late piece of a copy does not leave a lost write on one node`(_ seed: UInt64) throws {
         _ = try EventualTrial.run(seed: seed)
