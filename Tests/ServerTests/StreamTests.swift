@@ -188,6 +188,25 @@ extension TableNode {
         }
     }
 
+    @Test(.enabled(if: environment("NEEDLETAIL_BINARY")?.contains("/release/") == true))
+    func `a long event does not wait for delayed acknowledgements on loopback`() throws {
+        let server = try Server.start()
+        let writer = try RESPCaller(server)
+        let feed = try Feed(try server.connect(), "/default/subscribe/k")
+        let long = String(repeating: "x", count: 2_000_000)
+        try inOneOfSeveralTries {
+            var taken = Duration.zero
+            for _ in 0..<6 {
+                #expect(try writer.ask("SET", "k", long) == "OK")
+                var count = try feed.client.drop()
+                taken += try ContinuousClock().measure {
+                    while count < long.utf8.count { count += try feed.client.drop() }
+                }
+            }
+            #expect(taken < .seconds(1))
+        }
+    }
+
     @Test(arguments: IODriver.allCases)
     func `a long event that meets a heartbeat does not make its listener lag`(_ io: IODriver) throws
     {

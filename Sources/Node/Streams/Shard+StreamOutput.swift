@@ -13,7 +13,9 @@ extension Shard {
     private static let gatheredPieceMax = 4 * 1024
     private static let gatheredBytesMax = 16 * 1024
     /// The most bytes of a long frame in one send, so that a slow client's progress is visible.
-    private static let sendBytesMax: UInt32 = 64 * 1024
+    /// Two sends must fit the socket's buffer. On loopback a send is one segment, and the client
+    /// waits 40 ms for a second one before it acknowledges the first.
+    private static let sendBytesMax = UInt32(Audience.sendBufferBytes)
     /// Event data up to this size may be copied for each stream. Longer data is shared, even by
     /// streams whose event ids differ.
     private static let copiedDataMax = 8 * 1024
