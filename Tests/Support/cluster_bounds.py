@@ -76,8 +76,9 @@ def reads_that_wait_for_a_majority_leave_room_for_other_clients(nodes, spare):
         other.start()
     for other in others:
         other.wait_ready()
-    settle(nodes)
+    # Until the waiting reads have ended, WAIT is refused as busy.
     await_majority(nodes)
+    settle(nodes)
 
 
 @LONG.append
