@@ -182,6 +182,11 @@ public final class EngineLink {
         carryOn(Provision(replicas: replicas, mayBeFewer: isShared, prefix: prefix), ticket)
     }
 
+    /// Asks whether an engine has an up-to-date copy of both streams. `done` is the answer.
+    public func checkReplicas(on engineName: String, ticket: UInt64) {
+        carryOn(ReplicaCheck(engineName: engineName, prefix: prefix), ticket)
+    }
+
     /// Trims the oldest messages of `E` if it exceeds half a gigabyte. One member does this about
     /// once a minute. `done` is the answer.
     public func tidy(ticket: UInt64) { tidy(bytesMax: Self.chainsBytesMax, ticket: ticket) }

@@ -81,6 +81,25 @@ struct Provision: Errand {
     }
 }
 
+/// Succeeds if an engine has an up-to-date copy of both streams.
+struct ReplicaCheck: Errand {
+    let engineName: String
+    let prefix: String
+    var names = ["S", "E"]
+
+    var question: (name: String, body: String) {
+        ("STREAM.INFO.\(StreamName.full(names[0], prefix))", "")
+    }
+
+    mutating func take(_ answer: JetStreamAnswer) -> ErrandProgress {
+        guard answer.currentServers.contains(engineName) else {
+            return .failed("\(engineName) has no current copy of \(names[0])")
+        }
+        names.removeFirst()
+        return names.isEmpty ? .done : .goesOn
+    }
+}
+
 /// Cuts the oldest quarter off `E` when it has grown too large. A node that still needs those
 /// messages asks a member for a copy.
 struct Tidying: Errand {

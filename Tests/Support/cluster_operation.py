@@ -310,8 +310,20 @@ def a_replaced_member_stops_counting_even_if_all_others_have_restarted(nodes, sp
                 node.drain()
                 node.start().wait_ready()
             three.start(one).wait_ready()
-            eventually(lambda: gauge(three, "engine_healthy") == 1, "the new engine does not join")
             eventually(lambda: engine_count(one) == 3, "the dead engine still counts")
+
+
+@LONG.append
+def each_member_can_be_replaced_as_soon_as_the_last_one_is_ready(nodes, spare):
+    make_strong(nodes[0])
+    await_majority(nodes)
+    same(Strong(nodes[0])("SET", "kept", "through all"), "OK")
+    settle(nodes)
+    for node, member in zip(nodes, nodes[1:] + nodes):
+        node.wipe()
+        node.start(member).wait_ready()
+    await_majority(nodes)
+    same(Strong(nodes[0])("GET", "kept"), "through all")
 
 
 @LONG.append
@@ -320,7 +332,6 @@ def a_forgotten_member_that_returns_stops(nodes, spare):
         one.start().wait_ready()
         for node in two, three:
             node.start(one).wait_ready()
-        eventually(lambda: gauge(three, "engine_healthy") == 1, "the third engine does not join")
         three.drain()
         eventually(lambda: one.hears() == 2, "it is not declared dead")
         same(one.redis("CLUSTER", "FORGET", three.name), "OK")

@@ -84,6 +84,15 @@ private let frames: [(String, NATSFrame)] = [
         #expect(JetStreamAnswer.parse(Array("oh".utf8)) == nil)
     }
 
+    @Test func `a stream's leader and its current replicas are up to date`() {
+        let text = """
+            {"cluster":{"leader":"a","replicas":[{"name":"b","current":false},{"name":"c","current":true}]}}
+            """
+        #expect(JetStreamAnswer.parse(Array(text.utf8))?.currentServers == ["a", "c"])
+        let leaderless = #"{"cluster":{"replicas":[{"name":"c","current":true}]}}"#
+        #expect(JetStreamAnswer.parse(Array(leaderless.utf8))?.currentServers == [])
+    }
+
     @Test func `a client's words are as the server wants them`() {
         var output: [UInt8] = []
         NATSWriter.subscribe("l.*", as: 3, to: &output)

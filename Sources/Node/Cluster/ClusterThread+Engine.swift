@@ -38,7 +38,9 @@ extension ClusterThread {
             read(asked.removeValue(forKey: ticket), messages, isWhole: isWhole)
         case .readFailed(let ticket, _): asked[ticket] = nil
         case .done(let ticket, let failure):
-            guard case .provision(let count) = asked.removeValue(forKey: ticket) else { return }
+            let what = asked.removeValue(forKey: ticket)
+            if case .replicaCheck = what, failure == nil { awaitsReplicasUntilMs = 0 }
+            guard case .provision(let count) = what else { return }
             if let failure {
                 log.debug("streams", ("error", failure))
             } else {
@@ -80,7 +82,7 @@ extension ClusterThread {
             carryOut(replica!.appended(result, at: nowMs, &ledger))
         case .membership(let membership, let request): changed(membership, request, result)
         case .strong: carryOut(strong: strong.group.appended(result, &ledger))
-        case nil, .end, .chain, .proposals, .members, .provision, .tidying: break
+        case nil, .end, .chain, .proposals, .members, .provision, .replicaCheck, .tidying: break
         }
     }
 
@@ -98,7 +100,7 @@ extension ClusterThread {
             if !isWhole, let last = messages.last { readChain(of: origin, after: last.sequence) }
         case .members: haveRead(messages.last, isWhole: isWhole)
         case .proposals: haveRead(proposals: messages, isWhole: isWhole)
-        case nil, .batch, .strong, .end, .membership, .provision, .tidying: break
+        case nil, .batch, .strong, .end, .membership, .provision, .replicaCheck, .tidying: break
         }
     }
 

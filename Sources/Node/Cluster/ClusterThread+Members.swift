@@ -12,6 +12,8 @@ import Machine
 extension ClusterThread {
     private static let hellosMax = 64
     private static let helloMs: Int64 = 30_000
+    /// While a member is dead, the streams may not get another replica at all.
+    static let replicasPatienceMs: Int64 = 60_000
 
     // MARK: The handshake
 
@@ -278,6 +280,21 @@ extension ClusterThread {
         link?.provide(streamsFor: count, ticket: ticket(for: .provision(members: count)))
     }
 
+    /// An operator stops the next member as soon as a new one is ready. So the new engine must
+    /// count for the streams' majorities by then.
+    func checkReplicas() {
+        guard nowMs < awaitsReplicasUntilMs else { return }
+        // Two members cannot lose one anyway, and members beyond `replicasMax` get no copy.
+        let count = ledger.next.membership.members.count
+        guard let keeper, (3...EngineLink.replicasMax).contains(count) else {
+            awaitsReplicasUntilMs = 0
+            return
+        }
+        guard isConnected else { return }
+        for case .replicaCheck in asked.values { return }
+        link?.checkReplicas(on: keeper.nodeName, ticket: ticket(for: .replicaCheck))
+    }
+
     // MARK: What others are told
 
     func publishView() {
@@ -312,9 +329,14 @@ extension ClusterThread {
             catchUp = .merging
             setBarrier(.merged) { ($0.catchUp, $0.viewDueMs) = (.done, 0) }
         }
-        view.isCaughtUp = catchUp == .done
-        view.waitsFor =
-            isClosed ? "the first copy of all records" : "changes of the other members"
+        view.isCaughtUp = catchUp == .done && nowMs >= awaitsReplicasUntilMs
+        if isClosed {
+            view.waitsFor = "the first copy of all records"
+        } else if catchUp != .done {
+            view.waitsFor = "changes of the other members"
+        } else {
+            view.waitsFor = "its engine's copy of the log"
+        }
         view.hasEngine = isConnected
         view.engine = watch
         view.unstored = replica.outbox.count

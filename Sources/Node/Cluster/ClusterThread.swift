@@ -49,6 +49,7 @@ final class ClusterThread {
         case members
         case membership(Membership, JoinRequest?)
         case provision(members: Int)
+        case replicaCheck
         case tidying
         case strong
         case proposals
@@ -77,6 +78,8 @@ final class ClusterThread {
     /// This node's progress in catching up with the changes that other members had when it started.
     enum CatchUp { case receiving, merging, done }
     var catchUp = CatchUp.receiving
+    /// Until this time, a new member is not ready unless its engine has copied the streams.
+    var awaitsReplicasUntilMs: Int64 = 0
 
     /// Local changes from before this epoch must be read from the shards and sent again.
     private var isRepeatDue = false
@@ -203,6 +206,7 @@ final class ClusterThread {
         let file = ledger.next
         home = Home(file.origin)
         isClosed = file.isNew
+        if file.isNew { awaitsReplicasUntilMs = nowMs + Self.replicasPatienceMs }
         enter()
     }
 
@@ -336,6 +340,7 @@ final class ClusterThread {
             continueCopy()
             if syncing == nil, nowMs >= nextSyncMs { beginSync() }
             provideStreams()
+            checkReplicas()
         }
         tendHome()
         tendReceipts()

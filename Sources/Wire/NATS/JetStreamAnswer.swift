@@ -7,6 +7,8 @@ public struct JetStreamAnswer: Equatable, Sendable {
     public var reason = ""
     /// The configured number of replicas of the stream.
     public var replicas: Int?
+    /// The names of the servers whose copy of the stream is up to date.
+    public var currentServers: [String] = []
 
     /// The state of the stream's contents.
     public var state: State?
@@ -58,8 +60,31 @@ public struct JetStreamAnswer: Equatable, Sendable {
             if case .found(let range) = unsafe JSONScanner.find("state", in: bytes) {
                 answer.state = unsafe state(of: UnsafeRawBufferPointer(rebasing: bytes[range]))
             }
+            if case .found(let range) = unsafe JSONScanner.find("cluster", in: bytes) {
+                answer.currentServers = unsafe currentServers(
+                    of: UnsafeRawBufferPointer(rebasing: bytes[range]))
+            }
             return answer
         }
+    }
+
+    private static func currentServers(of cluster: UnsafeRawBufferPointer) -> [String] {
+        guard let leader = unsafe string("leader", in: cluster) else { return [] }
+        var names = [leader]
+        guard case .found(let range) = unsafe JSONScanner.find("replicas", in: cluster) else {
+            return names
+        }
+        let list = unsafe UnsafeRawBufferPointer(rebasing: cluster[range])
+        var elements = unsafe JSONElements(list)
+        while case .element(let place) = elements.next() {
+            let replica = unsafe UnsafeRawBufferPointer(rebasing: list[place])
+            guard case .found(let flag) = unsafe JSONScanner.find("current", in: replica),
+                unsafe replica[flag.lowerBound] == UInt8(ascii: "t"),
+                let name = unsafe string("name", in: replica)
+            else { continue }
+            names.append(name)
+        }
+        return names
     }
 
     private static func state(of bytes: UnsafeRawBufferPointer) -> State {
