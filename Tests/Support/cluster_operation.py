@@ -291,6 +291,15 @@ def a_member_does_not_start_with_another_secret_unless_all_change_it(nodes, spar
         eventually(lambda: two.redis("GET", "changed") == "1", "the write does not arrive")
 
 
+@contextmanager
+def three_running(spare):
+    """Another cluster of three members, all ready."""
+    with members(3, spare.command[:3]) as nodes:
+        for node in nodes:
+            node.start(None if node is nodes[0] else nodes[0]).wait_ready()
+        yield nodes
+
+
 def engine_count(node):
     """How many engines count for a majority, as the node's engine has saved it."""
     with open(node.directory + "/engine/streams/jetstream/SYSTEM/_js_/_meta_/peers.idx", "rb") as file:
@@ -299,10 +308,7 @@ def engine_count(node):
 
 @LONG.append
 def a_replaced_member_stops_counting_even_if_all_others_have_restarted(nodes, spare):
-    with members(3, spare.command[:3]) as (one, two, three):
-        one.start().wait_ready()
-        for node in two, three:
-            node.start(one).wait_ready()
+    with three_running(spare) as (one, two, three):
         eventually(lambda: engine_count(one) == 3, "the third engine does not join")
         for _ in range(2):
             three.wipe()
@@ -328,10 +334,7 @@ def each_member_can_be_replaced_as_soon_as_the_last_one_is_ready(nodes, spare):
 
 @LONG.append
 def a_forgotten_member_that_returns_stops(nodes, spare):
-    with members(3, spare.command[:3]) as (one, two, three):
-        one.start().wait_ready()
-        for node in two, three:
-            node.start(one).wait_ready()
+    with three_running(spare) as (one, two, three):
         three.drain()
         eventually(lambda: one.hears() == 2, "it is not declared dead")
         same(one.redis("CLUSTER", "FORGET", three.name), "OK")
