@@ -91,6 +91,7 @@ static int array_length(lua_State *L, script *s) {
 static void add_value(lua_State *L, script *s, int depth) {
     size_t count;
     const char *text;
+    script_count_steps(s, 1);
     switch (lua_type(L, -1)) {
     case LUA_TSTRING:
         text = lua_tolstring(L, -1, &count);

@@ -106,6 +106,7 @@ static void add_table(lua_State *L, script *s, int depth) {
 static void add_value(lua_State *L, script *s, int depth) {
     size_t count;
     const char *text;
+    script_count_steps(s, 1);
     int type = lua_type(L, -1);
     if (type == LUA_TTABLE && depth >= WRITTEN_DEPTH_MAX) type = LUA_TNIL;
     switch (type) {

@@ -178,6 +178,7 @@ static void end_many(script *s, size_t start, char kind, int count) {
     memmove(to + size, s->out.at + start, s->out.count - start);
     memcpy(to, head, size);
     s->out.count -= 13 - size;
+    script_count_steps(s, (s->out.count - (start - 13)) / 256);
 }
 
 static void write_value(lua_State *L, script *s, int depth);
@@ -267,6 +268,7 @@ static void write_table(lua_State *L, script *s, int depth) {
 static void write_value(lua_State *L, script *s, int depth) {
     size_t count;
     const char *text;
+    script_count_steps(s, 1);
     if (depth > 1000 || !lua_checkstack(L, 6)) {
         static const char refusal[] = "ERR reached lua stack limit";
         add_line(L, s, '-', refusal, sizeof refusal - 1);

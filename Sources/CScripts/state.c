@@ -245,6 +245,13 @@ static void hook(lua_State *L, lua_Debug *ignored) {
     }
 }
 
+void script_count_steps(script *s, size_t steps) {
+    s->steps += steps;
+    if (s->steps < HOOK_STEPS) return;
+    s->steps = 0;
+    hook(s->L, NULL);
+}
+
 static int panic(lua_State *L) {
     (void)L;
     fputs("a script's error was not caught\n", stderr);

@@ -19,6 +19,9 @@ int bytes_add(struct bytes *b, const void *from, size_t count);
 script *script_of(lua_State *L);
 // Leaves the script's stack with `state`, and returns when it is run again.
 void script_leave(script *s, int state);
+// Counts work that runs no Lua instruction, and lets the node serve others when the script's time is up. A step
+// is one value, or 256 bytes that were moved.
+void script_count_steps(script *s, size_t steps);
 // A buffer that had to be long once is not kept.
 void bytes_clear(struct bytes *b);
 // A number as commands and replies write it: whole ones without a point, others with the fewest digits that
@@ -54,6 +57,8 @@ struct script {
     size_t used, used_max;
     int state;
     uint64_t until_ns;
+    // Steps of C functions since they last looked at the clock.
+    size_t steps;
 
     char name[41];
     const void *source;
