@@ -76,6 +76,8 @@
 
     public var isExhausted: Bool { !canTake(isFirst: false) }
 
+    public var hasHalfItsReserve: Bool { used < capacity - capacity / Self.reservedShare / 2 }
+
     public mutating func give(_ block: UInt32) {
         invariant(used > 0, "block \(block) is given back twice")
         free.give(block)

@@ -167,11 +167,53 @@ import Testing
         withExtendedLifetime(links) {}
     }
 
+    @Test func `streams that nobody reads leave blocks for the clients of other protocols`() throws
+    {
+        // The node closes such connections after a second.
+        try inOneOfSeveralTries {
+            let server = try NodeShape(io: .epoll, shards: 1).start([
+                "--client-memory", "16MiB", "--max-value", "1MiB",
+            ])
+            #expect(try RESPCaller(server).ask("SET", "k", "v") == "OK")
+            let observer = try server.connect()
+            let link = try hold(server) { $0.ask("GET", "/key/k") }
+            var share = 0.0
+            _ = try becomes {
+                let pool = try #require(
+                    try observer.ask("GET", "/metrics", "Accept: application/json\r\n").json?[
+                        "block_pool"])
+                share = Double(pool["used_bytes"]?.int ?? 0) / Double(pool["limit_bytes"]?.int ?? 1)
+                return share > 0.75
+            }
+            #expect((0.75..<0.95).contains(share))
+            withExtendedLifetime(link) {}
+        }
+    }
+
     @Test func `long heads of requests that never end count as bodies do`() throws {
-        let server = try Server.start(["--body-budget", "8MiB"])
+        let server = try Server.start(["--body-budget", "8MiB", "--body-timeout", "10m"])
         let fields = Array(repeating: ("x", String(repeating: "a", count: 2900)), count: 4)
         let link = try hold(server) { $0.ask("PUT", "/t/key/k", fields, body: [], ends: false) }
         #expect(try link.runs { $0.replies.values.contains { $0.status == "503" } })
+    }
+
+    @Test func `a client that is always in the middle of another head keeps its connection`() throws
+    {
+        let server = try Server.start(["--header-timeout", "1s"])
+        try inOneOfSeveralTries {
+            let link = try link(server)
+            #expect(try link.ask("GET", "/health").status == "200")
+            var rest: [UInt8] = []
+            for _ in 0..<25 {
+                link.http.ask("PUT", "/t/key/k", body: [], ends: false)
+                let bytes = rest + link.http.output()
+                try link.client.send(Array(bytes.dropLast()))
+                rest = bytes.suffix(1)
+                usleep(100_000)
+            }
+            try link.client.send(rest)
+            #expect(try link.ask("GET", "/health").status == "200")
+        }
     }
 
     /// Its last request must not be read again from a buffer that others use by then.

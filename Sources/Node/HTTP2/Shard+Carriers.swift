@@ -37,6 +37,10 @@ extension Shard {
         if let number = stream.line { return transport.line(number) }
         guard carrier.state == .open else { return nil }
         carrier.turnRequests &-= 1
+        // This head is complete, so the next one gets the full timeout.
+        if carrier.deadlineMeaning == .head {
+            setDeadline(carrier, .head, after: settings.headerTimeoutMs)
+        }
         // A stream counts as a connection, because it can cost as many resources.
         unsafe state.pointee.shardConnections[number].add(1, ordering: .relaxed)
         guard let line = admit() else { return nil }

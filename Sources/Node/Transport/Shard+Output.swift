@@ -19,8 +19,17 @@ extension Shard {
 
     /// Whether the output blocks have room for a reply that is written at once.
     mutating func hasBlockRoom(_ line: Line) -> Bool {
-        lastBlockHasRoom(line)
-            || transport.pool.canTake(isFirst: line.blockCount == 0)
+        lastBlockHasRoom(line) || mayTakeBlock(line)
+    }
+
+    /// The pool's reserve is for lines without a block. One HTTP/2 client has a thousand of those, so
+    /// its streams leave half of the reserve to the other protocols.
+    @inline(__always)
+    private func mayTakeBlock(_ line: Line) -> Bool {
+        if !transport.pool.isExhausted { return true }
+        guard line.blockCount == 0 else { return false }
+        return transport.hasSocket(line)
+            ? transport.pool.canTake(isFirst: true) : transport.pool.hasHalfItsReserve
     }
 
     @inline(__always)
@@ -33,8 +42,7 @@ extension Shard {
     }
 
     private mutating func addBlock(_ line: Line) -> Bool {
-        guard let block = transport.pool.take(isFirst: line.blockCount == 0)
-        else {
+        guard mayTakeBlock(line), let block = transport.pool.take(isFirst: true) else {
             return false
         }
         let start = BlockPool.firstByte(of: block)
