@@ -19,6 +19,9 @@ extension JetStreamAnswer {
 }
 
 enum StreamName {
+    /// The streams of strong and of eventual writes.
+    static let all = ["S", "E"]
+
     /// - Parameter prefix: the cluster's id and a dot; names of streams have no dots.
     static func full(_ name: String, _ prefix: String) -> String { "\(prefix.dropLast())_\(name)" }
 }
@@ -33,7 +36,7 @@ struct Provision: Errand {
     private var replicas: Int
     private let mayBeFewer: Bool
     private let prefix: String
-    private var names = ["S", "E"]
+    private var names = StreamName.all
     private var step = Step.look
 
     init(replicas: Int, mayBeFewer: Bool = false, prefix: String) {
@@ -85,7 +88,7 @@ struct Provision: Errand {
 struct ReplicaCheck: Errand {
     let engineName: String
     let prefix: String
-    var names = ["S", "E"]
+    var names = StreamName.all
 
     var question: (name: String, body: String) {
         ("STREAM.INFO.\(StreamName.full(names[0], prefix))", "")

@@ -342,6 +342,22 @@ def a_forgotten_member_that_returns_stops(nodes, spare):
         same((three.start().process.wait(PATIENCE_S), "removed from the cluster" in three.log()), (0, True))
 
 
+@LONG.append
+def a_forgotten_member_does_not_serve_through_a_long_drain(nodes, spare):
+    with three_running(spare) as (one, two, three):
+        three.drain()
+        three.start(None, "--drain-timeout", "10m").wait_ready()
+        with closing(Connection(three, PATIENCE_S)) as stream:
+            stream.send(request("GET", "/rooms/subscribe/7"))
+            stream.head()
+            three.signal(signal.SIGSTOP)
+            eventually(lambda: one.hears() == 2, "it is not declared dead")
+            same(one.redis("CLUSTER", "FORGET", three.name), "OK")
+            eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
+            three.signal(signal.SIGCONT)
+            same(three.process.wait(PATIENCE_S), 0)
+
+
 @BRIEF.append
 def a_join_does_not_replace_a_living_member(nodes, spare):
     spare.start(nodes[0], "--advertise", f"{nodes[1].host}:{nodes[1].port}")

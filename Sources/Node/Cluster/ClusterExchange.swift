@@ -91,6 +91,8 @@ import Synchronization
     let agreedStamp = Atomic<UInt64>(0)
     /// The cluster state that this node reports; nil if the node is alone.
     let view: Guarded<ClusterView?>
+    /// The other members have removed this one, so the node is stopping.
+    let isRemoved = Atomic(false)
 
     /// The node has joined a cluster and has no data yet, so clients must wait from startup.
     let startsNew: Bool

@@ -4,6 +4,7 @@ import Glibc
 import Identity
 import Keyspace
 import Machine
+import Synchronization
 
 /// Who belongs to the cluster, and who may join it.
 ///
@@ -12,7 +13,7 @@ import Machine
 extension ClusterThread {
     private static let hellosMax = 64
     private static let helloMs: Int64 = 30_000
-    /// While a member is dead, the streams may not get another replica at all.
+    /// How long a new member waits for its replicas. A dead member can block them for ever.
     static let replicasPatienceMs: Int64 = 60_000
 
     // MARK: The handshake
@@ -260,6 +261,7 @@ extension ClusterThread {
         log.error(
             "removed from the cluster",
             ("hint", "to join again, start the node with an empty --dir and a member's address"))
+        exchange.isRemoved.store(true, ordering: .sequentiallyConsistent)
         kill(getpid(), SIGTERM)
         replica = nil
         link = nil
@@ -283,8 +285,16 @@ extension ClusterThread {
     /// An operator stops the next member as soon as a new one is ready. So the new engine must
     /// count for the streams' majorities by then.
     func checkReplicas() {
-        guard nowMs < awaitsReplicasUntilMs else { return }
-        // Two members cannot lose one anyway, and members beyond `replicasMax` get no copy.
+        guard awaitsReplicasUntilMs > 0 else { return }
+        // The time for the first copy of the records does not count.
+        if isClosed { awaitsReplicasUntilMs = nowMs + Self.replicasPatienceMs }
+        guard nowMs < awaitsReplicasUntilMs else {
+            awaitsReplicasUntilMs = 0
+            return log.warn(
+                "this member's engine has not copied the log",
+                ("hint", "start or forget the dead members before you stop another one"))
+        }
+        // A cluster of two cannot survive a loss, and members beyond `replicasMax` hold no replica.
         let count = ledger.next.membership.members.count
         guard let keeper, (3...EngineLink.replicasMax).contains(count) else {
             awaitsReplicasUntilMs = 0
@@ -295,7 +305,7 @@ extension ClusterThread {
         link?.checkReplicas(on: keeper.nodeName, ticket: ticket(for: .replicaCheck))
     }
 
-    // MARK: What others are told
+    // MARK: The published view
 
     func publishView() {
         guard let replica else { return }

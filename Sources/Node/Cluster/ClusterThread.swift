@@ -340,7 +340,6 @@ final class ClusterThread {
             continueCopy()
             if syncing == nil, nowMs >= nextSyncMs { beginSync() }
             provideStreams()
-            checkReplicas()
         }
         tendHome()
         tendReceipts()
@@ -366,6 +365,7 @@ final class ClusterThread {
         }
         if nowMs >= viewDueMs {
             viewDueMs = nowMs + 100
+            checkReplicas()
             publishView()
         }
     }

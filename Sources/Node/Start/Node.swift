@@ -186,7 +186,12 @@ public enum Node {
         if let respListener { log.info("listening for RESP", ("addr", respListener.text)) }
         let signal = wait(signals, renewing: certificates)
         log.info("draining", ("signal", signal == SIGINT ? "SIGINT" : "SIGTERM"), ("addr", bound))
-        unsafe drain(state, report, signals, timeoutMs: UInt64(configuration.drainTimeoutMs), log)
+        var drainMs = UInt64(configuration.drainTimeoutMs)
+        // A long drain still takes writes, and those of a removed member would reach nobody.
+        if exchange.isRemoved.load(ordering: .sequentiallyConsistent) {
+            drainMs = min(drainMs, finishingMsMax)
+        }
+        unsafe drain(state, report, signals, timeoutMs: drainMs, log)
         exchange.stop(withinMs: ClusterDoor.stopMs)
         database?.stop()
         durability.snapshotter?.close()
