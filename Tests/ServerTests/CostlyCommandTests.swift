@@ -13,7 +13,14 @@ import Testing
         let redis = try RESPCaller(server)
         #expect(try redis.ask("SETRANGE", "v1", "999999", "x") == "1000000")
         #expect(try redis.ask(["RPUSH", "l"] + many(400, "1")) == "400")
+        for last in ["1", "2", "3"] {
+            #expect(
+                try redis.ask("SADD", "s", String(repeating: "a", count: 900_000) + last) == "1")
+        }
+        #expect(try redis.ask("HSET", "short", "a", "1") == "1")
         for words in [
+            ["SORT", "s", "ALPHA", "LIMIT", "0", "0"], ["SSCAN", "s", "0", "MATCH", "*a?b"],
+            ["HSCAN", "short", "0", "MATCH", String(repeating: "?", count: 1025)],
             ["SORT", "l", "GET", "v*"], ["SORT", "l"] + many(300, "GET", "n*"),
             ["BITOP", "XOR", "{v1}d"] + many(100, "v1"), ["PFCOUNT"] + many(1025, "h"),
             ["EVAL", "return redis.call('set', 'k', ('x'):rep(2^20 + 1))", "0"],
@@ -25,6 +32,60 @@ import Testing
         expect(
             413, try server.connect().ask("POST", "/cluster/join", body: "{\"sealed\":\"\(long)\"}")
         )
+    }
+
+    @Test func `a scan with a huge COUNT returns early, and still finds every member`() throws {
+        let server = try Server.start()
+        let redis = try RESPCaller(server)
+        let members = (0..<600).map { "\($0)" + String(repeating: "a", count: 500) }
+        #expect(try redis.ask(["SADD", "s"] + members) == "600")
+        let script = """
+            local cursor, calls, found = '0', 0, 0
+            repeat
+              local page = redis.call('SSCAN', KEYS[1], cursor, 'COUNT', 1e6, 'MATCH', ARGV[1])
+              cursor, calls, found = page[1], calls + 1, found + #page[2]
+            until cursor == '0'
+            return found .. (calls > 1 and ' in several calls' or ' at once')
+            """
+        let pattern = String(repeating: "*", count: 500) + "a"
+        #expect(try redis.ask("EVAL", script, "1", "s", pattern) == "600 in several calls")
+    }
+
+    @Test func `a collection of long members is not copied outside the memory for clients`() throws
+    {
+        let server = try NodeShape(io: .epoll, shards: 1).start([
+            "--client-memory", "8MiB", "--max-value", "1MiB",
+        ])
+        let redis = try RESPCaller(server)
+        let fill =
+            "for i = 1, 60 do local m = i .. ('a'):rep(1e6) redis.call(ARGV[1], KEYS[1], unpack(ARGV[2] and {i, m} or {m})) end"
+        for words in [
+            ["h", "HSET", "pair"], ["z", "ZADD", "pair"], ["s", "SADD"], ["l", "RPUSH"],
+        ] {
+            _ = try redis.ask(["EVAL", fill, "1"] + words)
+        }
+        // The average member is short now, so the node does not expect a long reply.
+        _ = try redis.ask(["ZADD", "z"] + (0..<6000).flatMap { ["99", "\($0)"] })
+        let before = server.figures.residentPeakKiB
+        for command in [
+            "HGETALL h", "HSCAN h 0", "HRANDFIELD h 60 WITHVALUES", "ZRANGE z 0 59", "ZUNION 1 z",
+            "ZUNIONSTORE d 1 z", "ZRANGESTORE d z 0 59", "ZPOPMIN z 60", "ZMPOP 1 z MIN COUNT 60",
+            "SMEMBERS s", "SUNIONSTORE d s", "SPOP s 60", "LPOP l 60", "LMPOP 1 l RIGHT COUNT 60",
+        ] {
+            let reply = try redis.ask(command.split(separator: " ").map(String.init))
+            #expect(reply.hasPrefix("-OOM the node's memory for its clients"), "\(command)")
+        }
+        #expect(server.figures.isSanitized || server.figures.residentPeakKiB < before + 30_000)
+        for (command, key, count) in [("ZCARD", "z", 6060), ("SCARD", "s", 60), ("LLEN", "l", 60)] {
+            #expect(try redis.ask(command, key) == "\(count)")
+        }
+        #expect(try redis.ask("EXISTS", "d") == "0")
+        let few =
+            "local r = redis.call('ZRANGE', KEYS[1], 0, 2) return #r .. ' ' .. r[3]:sub(1, 2) .. #r[3]"
+        for score in ["1", "2", "3"] {
+            _ = try redis.ask("ZADD", "few", score, score + String(repeating: "a", count: 200_000))
+        }
+        #expect(try redis.ask("EVAL", few, "1", "few") == "3 3a200001")
     }
 
     @Test func `a user cannot hold others up by restoring a large collection`() throws {
@@ -81,6 +142,19 @@ import Testing
         #expect(becomes { (try? other.ask("SCRIPT", "KILL")) == "OK" })
         #expect(RESPCaller.text(try runner.hear()).contains("killed"))
         #expect(server.answers)
+    }
+
+    @Test(arguments: ["t", "cjson.encode(t)", "cmsgpack.pack(t)"])
+    func `a script can be killed while a huge table becomes text`(_ result: String) throws {
+        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let script = "local t = {} for i = 1, 40 do t = {t, t, t, t} end return \(result)"
+        // The script ends by itself when its memory is full.
+        try inOneOfSeveralTries {
+            let (runner, other) = (try RESPCaller(server), try RESPCaller(server))
+            try runner.say("EVAL", script, "0")
+            #expect(becomes { (try? other.ask("SCRIPT", "KILL")) == "OK" })
+            #expect(RESPCaller.text(try runner.hear()).contains("killed"))
+        }
     }
 
     @Test(arguments: NodeShape.few)

@@ -6,20 +6,21 @@ private let parts: [String: String] = [
     "turn": "Shard/Turn", "transport": "Transport/Transport", "store": "Store/Store",
     "snapshots": "Durability/Snapshots", "mail": "Mail/Mail", "streams": "Streams/Streams",
     "accounts": "Accounts/Accounts", "http": "HTTP/HTTPState", "figures": "Operations/Figures",
+    "resp": "RESP/RESPState",
 ]
 
-/// Members that other folders may name, and which; an empty list: all. `Shard` joins the parts and may
-/// name everything.
-private let doors: [String: [String]] = [
+/// For each member, the other folders that may use it. An empty list allows all folders. The `Shard`
+/// folder may use every member.
+private let allowedFolders: [String: [String]] = [
     "turn.nowMs": [], "turn.wallMs": [], "turn.number": [], "turn.startNs": [], "turn.date": [],
     "turn.shareStartNs": ["RESP"],
     "figures.tally": [], "figures.shown": ["RESP", "Streams"],
 
     "transport.slotCount": ["Streams", "Tables"],
-    "transport.lineNumbers": ["Operations", "Streams"],
+    "transport.lineNumbers": ["Operations", "Store", "Streams"],
     "transport.openCount": ["Operations"],
     "transport.pool": ["Operations"],
-    // Replies by reference share texts of records with those that HTTP and streams made.
+    // RESP replies share cached record texts with HTTP and streams.
     "transport.room": ["RESP"],
     // Frames of HTTP/2 go from a session to its line.
     "transport.carriers": ["HTTP2"], "transport.frameRoom": ["HTTP2"],
@@ -31,13 +32,15 @@ private let doors: [String: [String]] = [
     "store.contentTypes": ["Cluster", "Durability", "Tables"],
     "store.ownSpaceKeys": ["Durability", "Operations"],
     "store.keeper": ["Cluster", "Durability"],
-    // One side of a shard's records is other nodes.
+    // The cluster replicates a shard's records to other nodes.
     "store.peers": ["Cluster", "Durability", "Operations"],
     "store.logMark": ["RESP"], "store.heldTables": ["Streams"],
+    "store.locks": ["Cluster", "RESP"], "store.transactions": ["Durability", "RESP"],
     // Fields that expire have an event of their own, and change the figures without a write.
     "store.expiresFields": ["RESP"], "figures.isMeasured": ["Store"],
+    "figures.measuredPosition": ["Store"],
 
-    // A dump walks as a snapshot does.
+    // A dump iterates over the records in the same way as a snapshot.
     "snapshots.dump": ["RDB"],
 
     "mail.pending": [], "mail.backlogs": ["HTTP", "RESP", "Streams"],
@@ -52,17 +55,20 @@ private let doors: [String: [String]] = [
     "accounts.desk": ["Cluster", "Database", "Durability"], "accounts.keyRing": ["Cluster"],
     "accounts.database": ["Database"],
 
-    // A request's head, and room to decode its target, for whoever serves a route.
+    // Route handlers need the request's head and a buffer to decode its target.
     "http.head": ["Accounts", "Cluster"],
     "http.scratch": ["Accounts", "Operations", "Tables", "WebSocket"],
     "http.aheadHashes": ["RESP"], "http.okHead": ["Tables"], "http.listingSerial": ["Tables"],
     "http.socketSerial": ["WebSocket"], "http.plainTable": ["Tables"],
+
+    // The store tells a command which write its reply reveals.
+    "resp.revealedWrite": ["Store"], "resp.stalled": ["Mail"],
 ]
 
 /// `self.store.keeper` and `shard.store.keeper` count, `start.accounts.jwtKey` does not. Swift
 /// compiles a literal anew each time it is evaluated, so it stands here.
 nonisolated(unsafe) private let memberUse =
-    /(?:^|[^\w.]|\bself\.|\bshard\.)([a-z]\w*)\.([a-z]\w*)/
+    /(?:^|[^\w.]|\bself\.|\bshard\.)([a-z]\w*)\.(?:pointee\.)?([a-z]\w*)/
 
 /// The members of parts that one line of code names, such as "store.keeper".
 private func uses(in line: Substring, of members: [String: Set<String>]) -> [String] {
@@ -91,7 +97,7 @@ private func uses(in line: Substring, of members: [String: Set<String>]) -> [Str
         return lines.flatMap { uses(in: $0, of: members) }.filter { name in
             let part = String(name.prefix { $0 != "." })
             if parts[part]?.hasPrefix(folder + "/") == true { return false }
-            guard let open = doors[name] else { return true }
+            guard let open = allowedFolders[name] else { return true }
             return !open.isEmpty && !open.contains(folder)
         }
     }
@@ -109,6 +115,7 @@ private func uses(in line: Substring, of members: [String: Set<String>]) -> [Str
         let found = Self.breaches(in: planted, folder: "Tables")
         #expect(found == ["store.keeper", "transport.freeCount"])
         #expect(Self.breaches(in: planted, folder: "Shard").isEmpty)
+        #expect(Self.breaches(in: ["resp.pointee.mutes"], folder: "Store") == ["resp.mutes"])
         #expect(
             Self.breaches(in: ["// store.keeper", "start.store.keeper"], folder: "RESP").isEmpty)
     }
@@ -124,11 +131,12 @@ private func uses(in line: Substring, of members: [String: Set<String>]) -> [Str
         #expect((9...15).contains(stored.count), "\(stored.joined(separator: "\n"))")
     }
 
-    @Test func `every door leads to a member`() {
-        for door in doors.keys {
-            let names = door.split(separator: ".").map(String.init)
+    @Test func `every allowed member still exists`() {
+        for member in allowedFolders.keys {
+            let names = member.split(separator: ".").map(String.init)
             #expect(
-                Self.members[names[0]]?.contains(names[1]) == true, "\(door) is not there any more")
+                Self.members[names[0]]?.contains(names[1]) == true,
+                "\(member) is not there any more")
         }
     }
 }

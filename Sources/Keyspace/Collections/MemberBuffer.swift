@@ -41,6 +41,9 @@ public struct MemberBuffer: ~Copyable {
 
     public var count: Int { isPaged ? paged.count : ground.u8(1) }
 
+    /// The memory that the members take; 0 before `begin`.
+    public var usedBytes: Int { bytes == 0 ? 0 : members.usedBytes }
+
     /// The bytes to store as the record's value. Valid until the next change.
     public var value: UnsafeRawBufferPointer {
         let all = unsafe UnsafeRawBufferPointer(start: room, count: bytes)

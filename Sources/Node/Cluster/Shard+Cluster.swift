@@ -138,7 +138,7 @@ extension Shard {
     /// keys unchanged. False: the record is still waiting for the lock.
     private mutating func lock(_ record: borrowing LogRecord) -> Bool {
         if let lock = store.peers.mergeLock {
-            return unsafe resp.pointee.locks.held.contains { $0.transaction == lock }
+            return store.locks.held.contains { $0.transaction == lock }
         }
         guard let table = unsafe self.table(record.space, record.table) else { return true }
         let hash = unsafe store.keyspace.hashing.hash(table, record.key)

@@ -177,7 +177,7 @@ extension Shard {
             condition = .closed
         case .drained:
             readMailboxes()
-            condition = .unlocked(unsafe resp.pointee.locks.waitingNumbers.upperBound)
+            condition = .unlocked(store.locks.waitingNumbers.upperBound)
         }
         store.peers.gate.barriers.append((number, condition))
         return true
@@ -204,7 +204,7 @@ extension Shard {
             publishMailboxes()
             return store.peers.gate.users == 0 && !hasUnsentMail()
         case .unlocked(let end):
-            guard unsafe resp.pointee.locks.waitingNumbers.lowerBound >= end, !hasLongHomeWrite
+            guard store.locks.waitingNumbers.lowerBound >= end, !hasLongHomeWrite
             else { return false }
             condition = .sent(flushChanges())
             sendSafeChanges()

@@ -107,11 +107,10 @@ extension Shard {
     private mutating func continueEnding(_ snapshotter: Snapshotter) {
         let stage = unsafe store.durability.signals.pointee.stage.load(ordering: .acquiring)
         if snapshots.walk.stage == .walked, stage == .settling {
-            let resp = unsafe resp
-            unsafe resp.pointee.isBlockedBySnapshot = true
+            store.transactions.isBlockedBySnapshot = true
             snapshots.walk.stage = .settling
         }
-        if snapshots.walk.stage == .settling, unsafe resp.pointee.activeWriters == 0 {
+        if snapshots.walk.stage == .settling, store.transactions.activeWriters == 0 {
             snapshots.walk.stage = .settled
             snapshotter.settled()
         }
@@ -136,7 +135,7 @@ extension Shard {
     /// Whether the next turn should begin without sleeping.
     var snapshotContinues: Bool {
         mutating get {
-            if snapshots.walk.stage == .settling { return unsafe resp.pointee.activeWriters == 0 }
+            if snapshots.walk.stage == .settling { return store.transactions.activeWriters == 0 }
             // After the last record, the scan only waits for the worker to write its rows. The
             // worker wakes the shard when it returns them.
             return snapshots.walk.stage == .walking && snapshots.walk.canContinue

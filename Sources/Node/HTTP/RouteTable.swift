@@ -3,7 +3,7 @@ import Wire
 /// The paths of the HTTP API, with the methods and parameters that each accepts.
 ///
 /// Routing, `Allow`, the refusal of unknown parameters, the tests of access and the API reference
-/// read this one table. A new path is a case, a row, and a line in `Shard.serve`.
+/// read this one table. CONTRIBUTING.md lists the steps for a new path.
 enum Route: UInt8, CaseIterable, Sendable {
     case record, keys, records, table, subscribeKey, subscribeTable, subscribers
     case subscribe, socket

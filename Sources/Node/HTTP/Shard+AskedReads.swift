@@ -33,7 +33,7 @@ extension Shard {
         of target: Int, _ section: HTTPHeadMemo.Section
     ) -> Bool {
         let headBytes = MemoryLayout<Message.Read>.size
-        // Even in an open table, not everybody sees the records that have no owner.
+        // Reading a record without an owner needs a permission, even in an open table.
         guard
             var asker = http.callers.asker(
                 section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)

@@ -32,6 +32,8 @@ import Wire
     /// The members that the command has collected so far. During a step they are in
     /// `RESPState.members`.
     var gathered = MemberBuffer()
+    /// The client memory that `gathered` takes.
+    var held: HeldBytes? = nil
     /// The command changes its key in several steps, and has written the first of them to the log.
     var isWriting = false
     /// The log position of the command's last change, which its transaction needs.
@@ -150,9 +152,11 @@ extension Shard {
             guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind.hasMembers
             else { continue }
             let members = unsafe Members(record.value)
-            let isMany = draws || members.count / speed > Self.longEffortUs
+            let copyUs = facts.walksMembers ? members.bytes / 4096 : 0
+            let isMany = draws || members.count / speed + copyUs > Self.longEffortUs
             let count = isMany && facts.hasOneKey ? reach(of: facts, words, in: members) : nil
             effort += (count ?? members.count) / speed
+            if copyUs > 0 { effort += copyUs * (count ?? members.count) / max(1, members.count) }
             if members.hasExpired(at: turn.wallMs) { effort += members.count }
         }
         return effort
@@ -229,8 +233,7 @@ extension Shard {
             let claim = claim(head.facts, words, head.context)
             if !claim.isEmpty {
                 hold = nextTransaction()
-                let resp = unsafe resp
-                unsafe resp.pointee.locks.hold(claim, for: hold)
+                store.locks.hold(claim, for: hold)
             }
         }
         let place = UnsafeMutablePointer<LongCommand>.allocate(capacity: 1)
@@ -333,7 +336,7 @@ extension Shard {
             unsafe long.pointee.work = .list(walk)
         case .members(var walk):
             if unsafe !walk.isChanging && hasChanged(long) { walk = MembersWalk() }
-            walk.isSliced = true
+            (walk.isSliced, walk.limitsBytes) = (true, true)
             let keys = head.facts.hasOneKey ? 1 : words.count
             let isReading = head.facts.hasOneKey && !head.facts.flags.contains(.write)
             walk.steps = isReading ? Self.stepMembers : max(1, Self.stepChanges / keys)
@@ -342,6 +345,7 @@ extension Shard {
                 &walk, head.facts, words, head.context, into: &long.pointee.out)
             unsafe swap(&state.pointee.members, &long.pointee.gathered)
             unsafe long.pointee.work = .members(walk)
+            if !isDone, !walk.isChanging, unsafe !countGathered(long) { isDone = true }
         case .keys(var walk):
             unsafe long.pointee.work = .list(ListWalk())
             // A long pattern may be compared at every position of a long key.
@@ -416,6 +420,21 @@ extension Shard {
         }
         movedCount = out.count
         return true
+    }
+
+    /// Counts the members that a command has collected as client memory. False: client memory is full,
+    /// and the reply is now an error.
+    private mutating func countGathered(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
+        let more = unsafe long.pointee.gathered.usedBytes - (long.pointee.held?.count ?? 0)
+        guard more > Self.uncountedBytesMax else { return true }
+        let held = unsafe long.pointee.held ?? HeldBytes(countedIn: state)
+        unsafe long.pointee.held = held
+        dropUnusedTexts(for: more)
+        if held.grow(by: more) { return true }
+        callForRoom()
+        unsafe long.pointee.out.removeAll()
+        unsafe long.pointee.out.error(Self.outOfRoom)
+        return false
     }
 
     /// Frees a command, releases its lock, and runs the requests that waited for it.

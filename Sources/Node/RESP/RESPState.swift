@@ -43,25 +43,8 @@ import Wire
     /// A RESP command is running. It sends its own keyspace notifications, so the generic ones are
     /// suppressed.
     var sendsOwnEvents = false
-    var locks = KeyLocks()
-    /// The current message has already waited for its locks, so it skips the lock check.
-    var passesLocks = false
-    var nextTransaction: UInt64 = 1
-    /// A loop is running the work that waited for locks. If that work releases more locks, the same
-    /// loop continues, so there is no recursion.
-    var isReleasing = false
-    /// Transactions that have written on this shard and still hold their locks, each with the log
-    /// position of its first record. In log order.
-    var uncommitted: [(id: UInt64, position: CommitPosition)] = []
-    /// How many writing transactions this shard coordinates at the moment.
-    var activeWriters = 0
-    /// Writing transactions that wait for a snapshot to end. A snapshot must not end while a
-    /// writing transaction is in progress.
+    /// Writing transactions that wait for a snapshot to end.
     var awaitingSnapshot: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
-    var isBlockedBySnapshot = false
-    /// Transactions that are complete, in the order of their end records in the log. The client
-    /// gets the reply once the end record is durable.
-    var decided: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
     /// Long commands, which run in slices, in the order of their arrival.
     var longCommands: [UnsafeMutablePointer<LongCommand>] = unsafe []
     /// A transaction has used up its time in this turn, and continues in the next one.
@@ -73,8 +56,6 @@ import Wire
     /// The owner of the record that changed last. Maintained only while keyspace notifications are
     /// on.
     var changedOwner = RecordOwner.anonymous
-    /// Space reserved in this shard's log for later steps of a transaction, by transaction id.
-    var keptLogBytes: [UInt64: Int] = [:]
     /// The commands of a MULTI are running.
     var isInTransaction = false
     /// A message to another shard must be sent now, even if the mailbox is full: the command's

@@ -63,7 +63,7 @@ extension Shard {
         }
         if !facts.hasOneKey, !hasShortNames(facts, words) {
             unsafe breakQueue(session)
-            unsafe state.pointee.out.error("ERR a channel or a pattern has at most 1024 bytes")
+            unsafe state.pointee.out.error(Self.longPattern)
             return true
         }
         let care = unsafe self.state.pointee.desk.care
@@ -268,6 +268,8 @@ extension Shard {
         }
         return true
     }
+
+    static var longPattern: StaticString { "ERR a channel or a pattern has at most 1024 bytes" }
 
     /// Whether a command's channels and patterns are no longer than a key may be. A pattern may be
     /// compared at every position of a text, so two long ones would keep the shard busy for hours.

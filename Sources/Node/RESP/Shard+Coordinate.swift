@@ -132,10 +132,10 @@ extension Shard {
         let state = unsafe resp
         unsafe place.pointee.claims.removeAll { $0.claim.isEmpty }
         if unsafe place.pointee.writes {
-            if unsafe state.pointee.isBlockedBySnapshot {
+            if store.transactions.isBlockedBySnapshot {
                 return unsafe state.pointee.awaitingSnapshot.append(place)
             }
-            unsafe state.pointee.activeWriters += 1
+            store.transactions.activeWriters += 1
         }
         unsafe lockNext(place)
     }
@@ -143,11 +143,11 @@ extension Shard {
     /// Starts the transactions that waited for the end of a snapshot.
     mutating func beginAwaitingSnapshot() {
         let state = unsafe resp
-        unsafe state.pointee.isBlockedBySnapshot = false
+        store.transactions.isBlockedBySnapshot = false
         let waiting = unsafe state.pointee.awaitingSnapshot
         unsafe state.pointee.awaitingSnapshot.removeAll()
         for place in unsafe waiting.indices {
-            unsafe state.pointee.activeWriters += 1
+            store.transactions.activeWriters += 1
             unsafe lockNext(waiting[place])
         }
     }
@@ -667,8 +667,7 @@ extension Shard {
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ reply: [UInt8]?
     ) {
         releaseLogRoom(unsafe transaction.pointee.reservedBytes)
-        let resp = unsafe resp
-        if unsafe transaction.pointee.writes { unsafe resp.pointee.activeWriters -= 1 }
+        if unsafe transaction.pointee.writes { store.transactions.activeWriters -= 1 }
         if unsafe transaction.pointee.holdsHome { releaseHome() }
         let waitsOn = unsafe transaction.pointee.waitsOn
         let isParked =

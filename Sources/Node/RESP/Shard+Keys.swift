@@ -213,7 +213,8 @@ extension Shard {
     /// Ends a copy whose source is missing or may not be read, and deletes the parts written so
     /// far. False: the error has been written.
     ///
-    /// A source that expired midway is no error, because the whole copy would have expired with it.
+    /// A source that expires during the copy is not an error: the target would have expired at the
+    /// same time.
     private mutating func endWithoutSource(
         _ walk: MembersWalk, _ found: Found, _ target: UnsafeRawBufferPointer,
         _ context: RESPContext, into out: inout RESPWriter

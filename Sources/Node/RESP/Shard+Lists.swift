@@ -133,26 +133,9 @@ extension Shard {
         let taken = Int(min(wanted ?? 1, Int64(list.count)))
         let before = out.count
         if wanted != nil { out.array(taken) }
-        var place = fromFront ? 0 : list.used
-        for _ in 0..<taken {
-            if fromFront {
-                let (bytes, next) = unsafe list.element(at: place)
-                unsafe out.bulk(bytes)
-                place = next
-            } else {
-                place = list.place(before: place)
-                unsafe out.bulk(list.element(at: place).bytes)
-            }
-        }
-        let change = unsafe ListSplice(
-            place: fromFront ? 0 : place, removed: fromFront ? place : list.used - place,
-            inserted: noBytes, countChange: -taken)
-        let isLast = taken == list.count
-        let written = out.count
-        let isDone = unsafe splice(
-            words[1], context, change, fromFront ? .lpop : .rpop, isLast: isLast, into: &out)
-        // The elements were not removed, so the reply must not contain them.
-        if !isDone { out.remove(from: before, to: written) }
+        unsafe take(
+            taken, from: list, words[1], fromFront: fromFront, context, replyStart: before,
+            into: &out)
     }
 
     mutating func moveElement(

@@ -157,6 +157,27 @@ extension Shard {
         return true
     }
 
+    /// Asked before a command copies several members in one step. One value of `--max-value` is always
+    /// allowed. False: client memory is full, and the reply that began at `start` is now an error.
+    mutating func hasRoomToCopy(_ bytes: Int, into out: inout RESPWriter, from start: Int) -> Bool {
+        guard bytes > settings.valueBytesMax + ShardSettings.copiedBytesMax else { return true }
+        dropUnusedTexts(for: bytes)
+        if unsafe state.pointee.clientMemory.hasRoom(bytes) { return true }
+        callForRoom()
+        out.rewind(to: start)
+        out.error(Self.outOfRoom)
+        return false
+    }
+
+    mutating func hasRoomToCopy(
+        _ ranks: Range<Int>, of members: Members, into out: inout RESPWriter
+    ) -> Bool {
+        guard ranks.count > 1, members.bytes > settings.valueBytesMax else { return true }
+        var bytes = 0
+        members.each(ranks) { bytes += unsafe $0.name.count }
+        return hasRoomToCopy(bytes, into: &out, from: out.count)
+    }
+
     /// Moves a long reply to counted client memory. If that is full, the reply is dropped, unless
     /// it holds values that the command has taken out of the store.
     @inline(never)

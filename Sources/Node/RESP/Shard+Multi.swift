@@ -260,8 +260,7 @@ extension Shard {
                 unsafe claim.keys.insert(store.keyspace.hashing.hash(one.table, $0))
             }
         }
-        let resp = unsafe resp
-        return unsafe claim.isEmpty || !resp.pointee.locks.blocks(claim)
+        return claim.isEmpty || !store.locks.blocks(claim)
     }
 
     mutating func shard(of watched: WatchedKey) -> Int {

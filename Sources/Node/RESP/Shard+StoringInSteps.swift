@@ -31,7 +31,7 @@ extension Shard {
         }
         // The log reserves at most this much at once, and grows as the parts are written.
         let asked = min(bytes + bytes / 4, 32 << 20)
-        // Other clients may fill the log between two parts, so `deleteAfterParts` gets its room now.
+        // Other clients may fill the log between two parts, so reserve room for the final delete now.
         if hasLogRoom(changes: 2, valueBytes: asked),
             keepLogRoom(Self.logBytes(changes: 1), for: store.logMark.transaction)
         {

@@ -39,19 +39,16 @@ import Wire
 
     static let respListener: UInt32 = 1
     private var isDraining = false
-    /// The most records that expiry, eviction and cleanup remove in one turn: a fraction of a
-    /// millisecond.
-    private static let upkeepBudget = 128
     /// How soon a shard tries again when a mailbox was too full for its answers.
     private static let backlogRetryMs: UInt64 = 1
     /// Changes are sent before replies if they go to at most this many subscribers.
-    private static let listenersFirstMax = 8
+    private static let subscribersFirstMax = 8
 
     /// The pause before accepting again when the kernel had no descriptors or memory left.
     static let acceptRetryAfterMs: UInt64 = 100
     private static let giveBackAfterMs: UInt64 = 1000
     /// Buffers and blocks released to the kernel in one turn: a system call and a few pages each.
-    private static let givenBackMax = 64
+    private static let releasedPerTurnMax = 64
     /// How soon a shard tries again when its block pool is exhausted.
     static let exhaustedRetryMs: UInt64 = 10
 
@@ -105,7 +102,7 @@ import Wire
     mutating func run() {
         measureKeyspace()
         while !hasEnded() {
-            let batch = unsafe transport.driver.wait(timeoutMs: sleep())
+            let batch = unsafe transport.driver.wait(timeoutMs: prepareToWait())
             unsafe state.pointee.wakeFlags[number].wakeUp()
             beginTurn()
             if store.keyspace.nextFieldEndMs <= turn.wallMs { expireDueFields() }
@@ -143,7 +140,7 @@ import Wire
             deliverChanges()
             let answers = transport.dirty.count
             fanOut()
-            letListenersGoFirst(transport.dirty.count - answers)
+            sendToSubscribersFirst(transport.dirty.count - answers)
             publishMailboxes()
             flushDirty()
             if transport.carriers.count > 0 { flushCarriers() }
@@ -161,57 +158,47 @@ import Wire
 
     /// How long the driver may wait. Checks the mailboxes once more after it has announced that the
     /// shard sleeps, so that no message is missed.
-    private mutating func sleep() -> UInt64? {
+    private mutating func prepareToWait() -> UInt64? {
         if transport.dirty.count > 0 || hasUnpublished() || hasUndelivered() || hasToFanOut() {
             return 0
         }
         if transport.carriers.count > 0 || transport.handshakes.count > 0 { return 0 }
-        if transport.runnable.count > 0 {
-            if transport.pool.isExhausted { return Self.exhaustedRetryMs }
-            // Do not spin while a mailbox is full: the shard that must empty it may need this
-            // processor.
-            if !mail.awaitsMailRoom { return 0 }
-        }
+        // Do not spin while a mailbox is full: the shard that must empty it may need this processor.
+        let hasInput = transport.runnable.count > 0
+        if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }
         if hasLongCommands || hasTransactionWork || wasCalled { return 0 }
         if store.hasUpkeep || snapshotContinues || dumpContinues || hasDecided() { return 0 }
         if unsafe resp.pointee.channels.hasLeaving { return 0 }
         var wakeMs = transport.timers.nextDeadlineMs
-        if let due = waitingDueMs { wakeMs = min(wakeMs ?? due, due) }
-        if hasBacklog() || mail.awaitsMailRoom { wakeMs = turn.nowMs + Self.backlogRetryMs }
-        if !transport.room.waiters.isEmpty {
-            wakeMs = min(wakeMs ?? transport.room.retryMs, transport.room.retryMs)
+        func wake(by dueMs: UInt64?) {
+            if let dueMs { wakeMs = min(wakeMs ?? dueMs, dueMs) }
         }
-        if roomIsWanted {
-            wakeMs = min(wakeMs ?? transport.stalledCheckMs, transport.stalledCheckMs)
-        }
-        if !transport.room.texts.isEmpty {
-            wakeMs = min(wakeMs ?? transport.room.texts.dueMs, transport.room.texts.dueMs)
-        }
-        if let due = transport.corkDueMs { wakeMs = min(wakeMs ?? due, due) }
-        if let due = store.keyspace.nextTendMs {
-            let inMs = UInt64(max(0, due - turn.wallMs))
-            wakeMs = min(wakeMs ?? UInt64.max, turn.nowMs + inMs)
-        }
+        wake(by: waitingDueMs)
+        if hasInput, transport.pool.isExhausted { wake(by: turn.nowMs + Self.exhaustedRetryMs) }
+        if hasBacklog() || mail.awaitsMailRoom { wake(by: turn.nowMs + Self.backlogRetryMs) }
+        if !transport.room.waiters.isEmpty { wake(by: transport.room.retryMs) }
+        if roomIsWanted { wake(by: transport.stalledCheckMs) }
+        if !transport.room.texts.isEmpty { wake(by: transport.room.texts.dueMs) }
+        wake(by: transport.corkDueMs)
+        if let due = store.keyspace.nextTendMs { wake(by: turn.monotonicMs(of: due)) }
         if store.keyspace.hasExpiringFields {
-            let inMs = UInt64(max(0, store.keyspace.nextFieldEndMs - turn.wallMs))
-            // A wait of centuries would overflow in nanoseconds.
-            wakeMs = min(wakeMs ?? UInt64.max, turn.nowMs + min(inMs, 3_600_000))
+            wake(by: turn.monotonicMs(of: store.keyspace.nextFieldEndMs))
         }
-        if let retry = transport.acceptRetryMs { wakeMs = min(wakeMs ?? retry, retry) }
+        wake(by: transport.acceptRetryMs)
         if !streams.publisher.late.isEmpty {
-            wakeMs = min(wakeMs ?? UInt64.max, streams.publisher.late.dueNs / 1_000_000 + 1)
+            wake(by: streams.publisher.late.dueNs / 1_000_000 + 1)
         }
         if let keeper = unsafe store.keeper {
             // Requests that continued after the commit point may have written to the log.
             if unsafe keeper.pointee.hasUnwritten { return 0 }
-            if let due = unsafe keeper.pointee.nextDueMs { wakeMs = min(wakeMs ?? due, due) }
+            wake(by: unsafe keeper.pointee.nextDueMs)
         }
-        if let due = clusterDueMs { wakeMs = min(wakeMs ?? due, due) }
-        if let due = store.clearingDueMs { wakeMs = min(wakeMs ?? due, due) }
-        if let due = nextTimedSnapshotMs { wakeMs = min(wakeMs ?? due, due) }
-        if let due = accounts.usageDueMs { wakeMs = min(wakeMs ?? due, due) }
-        if let due = transport.giveBackDueMs { wakeMs = min(wakeMs ?? due, due) }
-        if let due = unsafe accounts.desk?.pointee.summaryDueMs { wakeMs = min(wakeMs ?? due, due) }
+        wake(by: clusterDueMs)
+        wake(by: store.clearingDueMs)
+        wake(by: nextTimedSnapshotMs)
+        wake(by: accounts.usageDueMs)
+        wake(by: transport.giveBackDueMs)
+        wake(by: unsafe accounts.desk?.pointee.summaryDueMs)
         let timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
         guard unsafe state.pointee.shardCount > 1 else { return timeout }
         unsafe state.pointee.wakeFlags[number].fallAsleep()
@@ -283,7 +270,7 @@ import Wire
             } else {
                 sent(line, result: completion.result)
             }
-        case .accepted: deal(completion.result, listener: completion.index)
+        case .accepted: assignToShard(completion.result, listener: completion.index)
         case .acceptStopped: acceptStopped(completion.index, completion.result)
         case .ended: peerEnded(transport.line(completion.index), result: completion.result)
         case .closed: closed(transport.line(completion.index))
@@ -298,8 +285,8 @@ import Wire
 
     /// If a change has few subscribers, sends their events before the writer's reply, because the
     /// send is the slowest part of a delivery. With many subscribers this would delay all replies.
-    private mutating func letListenersGoFirst(_ count: Int) {
-        if count > 0, count <= Self.listenersFirstMax { transport.dirty.bringForward(count) }
+    private mutating func sendToSubscribersFirst(_ count: Int) {
+        if count > 0, count <= Self.subscribersFirstMax { transport.dirty.bringForward(count) }
     }
 
     /// Releases memory to the kernel that was not used for a second, as after a burst of
@@ -318,10 +305,10 @@ import Wire
             return
         }
         guard turn.nowMs >= due else { return }
-        let buffersLeft = transport.driver.giveBack(most: Self.givenBackMax)
-        let blocksLeft = transport.pool.giveBack(most: Self.givenBackMax)
+        let buffersLeft = transport.driver.giveBack(most: Self.releasedPerTurnMax)
+        let blocksLeft = transport.pool.giveBack(most: Self.releasedPerTurnMax)
         let framesLeft = streams.audience.frames.giveBack(
-            most: Self.givenBackMax * 4, freed: &transport.freedFrames)
+            most: Self.releasedPerTurnMax * 4, freed: &transport.freedFrames)
         if buffersLeft || blocksLeft || framesLeft {
             transport.giveBackDueMs = turn.nowMs + 1
             return
@@ -336,37 +323,6 @@ import Wire
     private var mayGiveBack: Bool {
         transport.driver.mayGiveBack || transport.pool.mayGiveBack
             || streams.audience.frames.mayGiveBack
-    }
-
-    // MARK: The keyspace
-
-    /// Expires, evicts and cleans up a limited number of records each turn.
-    private mutating func maintainKeyspace() {
-        let hadUpkeep = store.hasUpkeep
-        store.hasUpkeep = store.keyspace.tend(at: turn.wallMs, budget: Self.upkeepBudget)
-        if store.keyspace.changeCount > 0 { recordChanges() }
-        // Only writes and upkeep change these figures. Tombstones that expire are noticed once a
-        // second.
-        if figures.isMeasured, store.keyspace.position == figures.measuredPosition,
-            store.keyspace.changeCount == 0, !hadUpkeep,
-            !store.hasUpkeep
-        {
-            return
-        }
-        figures.measuredPosition = store.keyspace.position
-        figures.isMeasured = true
-        measureKeyspace()
-    }
-
-    /// The number of a table, from this shard's copy of the tables or, if the name is new here,
-    /// from the registry.
-    mutating func table(_ name: UnsafeRawBufferPointer, adding: Bool) -> TableNumber? {
-        if let known = unsafe store.tables.number(of: name, in: .shared),
-            !store.tables[known].isAwaited
-        {
-            return known
-        }
-        return unsafe store.registry.number(of: name, adding: adding, updating: &store.tables)
     }
 
     // MARK: Ending
@@ -411,13 +367,4 @@ import Wire
     }
 
     var acceptsNoMoreRequests: Bool { isDraining }
-
-    /// Closes the connections that have a reply which reveals a write of this turn.
-    mutating func closeRevealed() {
-        for index in transport.lineNumbers {
-            if transport.line(index).revealedTurn == turn.number {
-                close(transport.line(index))
-            }
-        }
-    }
 }

@@ -22,4 +22,10 @@ struct Turn {
         dateSecond = wallMs / 1000
         date = HTTPDate(epochSeconds: dateSecond)
     }
+
+    /// When to look again for a moment of the wall clock: at that moment, or in an hour if it is
+    /// further away.
+    func monotonicMs(of wallClockMs: Int64) -> UInt64 {
+        nowMs + UInt64(min(max(0, wallClockMs - wallMs), 3_600_000))
+    }
 }

@@ -204,9 +204,7 @@ extension Message {
 }
 
 extension Shard {
-    var hasLocks: Bool {
-        mutating get { unsafe !resp.pointee.locks.isEmpty }
-    }
+    var hasLocks: Bool { !store.locks.isEmpty }
 
     // MARK: Asking
 
@@ -251,14 +249,13 @@ extension Shard {
     private mutating func takeLocks(
         _ claim: KeyLocks.Claim, for transaction: UInt64, asker: Int, ticket: UInt64
     ) {
-        let state = unsafe resp
-        if unsafe state.pointee.locks.blocks(claim) {
-            return unsafe state.pointee.locks.wait(
+        if store.locks.blocks(claim) {
+            return unsafe store.locks.wait(
                 KeyLocks.Waiting(
                     claim: claim, transaction: transaction, asker: asker, ticket: ticket,
                     message: nil))
         }
-        unsafe state.pointee.locks.hold(claim, for: transaction)
+        store.locks.hold(claim, for: transaction)
         grant(asker, ticket)
     }
 
@@ -268,25 +265,24 @@ extension Shard {
     }
 
     mutating func releaseLocks(_ transaction: UInt64) {
-        let state = unsafe resp
-        unsafe state.pointee.locks.release(transaction)
+        store.locks.release(transaction)
         releaseLogRoom(for: transaction)
-        unsafe state.pointee.uncommitted.removeAll { $0.id == transaction }
+        store.transactions.uncommitted.removeAll { $0.id == transaction }
         // A request that continues may be a transaction that ends at once and releases its locks
         // here, too. The loop below then continues the next one, so that the calls do not nest.
-        guard unsafe !state.pointee.isReleasing else { return }
-        unsafe state.pointee.isReleasing = true
-        defer { unsafe state.pointee.isReleasing = false }
-        while let next = unsafe state.pointee.locks.next() {
+        guard !store.transactions.isReleasing else { return }
+        store.transactions.isReleasing = true
+        defer { store.transactions.isReleasing = false }
+        while let next = store.locks.next() {
             guard let message = unsafe next.message else {
-                unsafe state.pointee.locks.hold(next.claim, for: next.transaction)
+                store.locks.hold(next.claim, for: next.transaction)
                 grant(next.asker, next.ticket)
                 continue
             }
-            unsafe self.state.pointee.release(message.count)
-            unsafe resp.pointee.passesLocks = true
+            unsafe state.pointee.release(message.count)
+            store.transactions.passesLocks = true
             unsafe receive(UnsafeRawBufferPointer(message), from: next.asker)
-            unsafe resp.pointee.passesLocks = false
+            store.transactions.passesLocks = false
             unsafe message.deallocate()
         }
         serveWaiting()
@@ -324,18 +320,16 @@ extension Shard {
     mutating func mustWait(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> Bool {
-        let state = unsafe resp
-        if unsafe state.pointee.passesLocks { return false }
+        if store.transactions.passesLocks { return false }
         let claim = claim(facts, words, context)
         if claim.isEmpty { return false }
-        return unsafe state.pointee.locks.blocks(claim)
+        return store.locks.blocks(claim)
     }
 
     /// Whether work on one key has to wait for a lock.
     mutating func mustWait(_ hash: UInt64) -> Bool {
-        let state = unsafe resp
-        if unsafe state.pointee.passesLocks { return false }
-        return unsafe state.pointee.locks.blocks(KeyLocks.Claim(keys: [hash]))
+        if store.transactions.passesLocks { return false }
+        return store.locks.blocks(KeyLocks.Claim(keys: [hash]))
     }
 
     /// Keeps a message until its keys are unlocked. Its bytes count as memory held for a client.
@@ -346,8 +340,7 @@ extension Shard {
             byteCount: message.count, alignment: 8)
         unsafe copy.copyMemory(from: message)
         unsafe state.pointee.clientMemory.hold(message.count)
-        let resp = unsafe resp
-        unsafe resp.pointee.locks.wait(
+        unsafe store.locks.wait(
             KeyLocks.Waiting(
                 claim: claim, transaction: 0, asker: shard, ticket: 0, message: copy))
     }

@@ -193,6 +193,15 @@ extension Shard {
         }
     }
 
+    /// Closes the connections that have a reply which reveals a write of this turn.
+    private mutating func closeRevealed() {
+        for index in transport.lineNumbers {
+            if transport.line(index).revealedTurn == turn.number {
+                close(transport.line(index))
+            }
+        }
+    }
+
     /// After the disk has failed, the writes that wait for it will never be durable. Their clients
     /// get an error.
     private mutating func refuseHeld() {

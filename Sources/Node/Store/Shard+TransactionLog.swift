@@ -20,9 +20,8 @@ extension Shard {
 
     /// The id of a new transaction, unique in this run of the node.
     mutating func nextTransaction() -> UInt64 {
-        let state = unsafe resp
-        defer { unsafe state.pointee.nextTransaction += 1 }
-        return unsafe state.pointee.nextTransaction << 8 | UInt64(number)
+        store.transactions.begunCount += 1
+        return store.transactions.begunCount << 8 | UInt64(number)
     }
 
     // MARK: On this shard alone
@@ -63,9 +62,8 @@ extension Shard {
     /// Begins a transaction whose only command writes on this shard alone, in several turns. False: a
     /// snapshot has to end first.
     mutating func beginWriting(_ transaction: UInt64) -> Bool {
-        let resp = unsafe resp
-        if unsafe resp.pointee.isBlockedBySnapshot { return false }
-        unsafe resp.pointee.activeWriters += 1
+        if store.transactions.isBlockedBySnapshot { return false }
+        store.transactions.activeWriters += 1
         // If the log has no room for the end record, the command's first write fails too.
         _ = keepLogRoom(TransactionEnd.fixedBytes, for: transaction)
         return true
@@ -74,7 +72,7 @@ extension Shard {
     /// Ends a transaction begun by `beginWriting`. The caller releases its locks.
     mutating func endWriting(_ transaction: UInt64, hasWritten: Bool) {
         let resp = unsafe resp
-        unsafe resp.pointee.activeWriters -= 1
+        store.transactions.activeWriters -= 1
         releaseLogRoom(for: transaction)
         guard hasWritten else { return }
         unsafe resp.pointee.revealedWrite = logEnd(TransactionEnd(id: transaction))
@@ -87,17 +85,16 @@ extension Shard {
     /// it commits.
     mutating func noteUncommitted(_ mark: LogMark) {
         guard mark.transaction != 0, mark.last > 0 else { return }
-        let state = unsafe resp
-        guard unsafe !state.pointee.uncommitted.contains(where: { $0.id == mark.transaction })
+        guard !store.transactions.uncommitted.contains(where: { $0.id == mark.transaction })
         else { return }
-        unsafe state.pointee.uncommitted.append((mark.transaction, mark.first))
+        store.transactions.uncommitted.append((mark.transaction, mark.first))
     }
 
     /// Changes up to this position may be delivered to subscribers. They are safe, and come before
     /// the first uncommitted write of a transaction.
     var deliverable: CommitPosition {
         mutating get {
-            guard let first = unsafe resp.pointee.uncommitted.first else {
+            guard let first = store.transactions.uncommitted.first else {
                 return store.commitPoint.safe
             }
             return min(store.commitPoint.safe, first.position - 1)
@@ -119,15 +116,13 @@ extension Shard {
     /// with the locks.
     mutating func keepLogRoom(_ bytes: Int, for transaction: UInt64) -> Bool {
         guard reserveLog(bytes) else { return false }
-        let resp = unsafe resp
-        unsafe resp.pointee.keptLogBytes[transaction, default: 0] += bytes
+        store.transactions.keptLogBytes[transaction, default: 0] += bytes
         return true
     }
 
     mutating func releaseLogRoom(for transaction: UInt64) {
-        let resp = unsafe resp
-        guard unsafe !resp.pointee.keptLogBytes.isEmpty,
-            let bytes = unsafe resp.pointee.keptLogBytes.removeValue(forKey: transaction)
+        guard !store.transactions.keptLogBytes.isEmpty,
+            let bytes = store.transactions.keptLogBytes.removeValue(forKey: transaction)
         else { return }
         releaseLogRoom(bytes)
     }
@@ -163,8 +158,7 @@ extension Shard {
             }
             return unsafe end(transaction, reply)
         }
-        let resp = unsafe resp
-        unsafe resp.pointee.decided.append(transaction)
+        unsafe store.transactions.decided.append(transaction)
         guard store.hasStrongTables else { return }
         // The parts on other shards are synced, but recovery applies them only if the end record is
         // on disk, too.
@@ -182,7 +176,7 @@ extension Shard {
 
     /// Whether the reply to a committed transaction can be sent.
     mutating func hasDecided() -> Bool {
-        guard let first = unsafe resp.pointee.decided.first else { return false }
+        guard let first = unsafe store.transactions.decided.first else { return false }
         return unsafe first.pointee.decided <= store.commitPoint.safe || hasLogFailed
     }
 
@@ -196,9 +190,8 @@ extension Shard {
     /// Finishes the transactions whose end record is safe. Requests that wait for their keys then
     /// continue, so this must happen before the turn's commit point.
     mutating func endDecided() {
-        let resp = unsafe resp
-        while hasDecided(), let first = unsafe resp.pointee.decided.first {
-            _ = unsafe resp.pointee.decided.removeFirst()
+        while hasDecided(), let first = unsafe store.transactions.decided.first {
+            _ = unsafe store.transactions.decided.removeFirst()
             if unsafe first.pointee.decided <= store.commitPoint.safe {
                 unsafe end(first, first.pointee.reply)
             } else {

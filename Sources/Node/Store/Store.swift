@@ -42,6 +42,9 @@ import Machine
     /// `--fsync always`: a sync is in flight and its result has not been collected.
     var isSyncing = false
 
+    var locks = KeyLocks()
+    var transactions = OpenTransactions()
+
     init(_ start: ShardStart, keyspace: consuming Keyspace) {
         self.keyspace = keyspace
         peers = Peers(start.exchange)

@@ -242,3 +242,16 @@ import Synchronization
         for number in numbers { copy[number] = tables[number] }
     }
 }
+
+extension Shard {
+    /// The number of a table, from this shard's copy of the tables or, if the name is new here,
+    /// from the registry.
+    mutating func table(_ name: UnsafeRawBufferPointer, adding: Bool) -> TableNumber? {
+        if let known = unsafe store.tables.number(of: name, in: .shared),
+            !store.tables[known].isAwaited
+        {
+            return known
+        }
+        return unsafe store.registry.number(of: name, adding: adding, updating: &store.tables)
+    }
+}

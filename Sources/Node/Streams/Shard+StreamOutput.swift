@@ -13,8 +13,8 @@ extension Shard {
     private static let gatheredPieceMax = 4 * 1024
     private static let gatheredBytesMax = 16 * 1024
     /// The most bytes of a long frame in one send, so that a slow client's progress is visible.
-    /// Two sends must fit the socket's buffer. On loopback a send is one segment, and the client
-    /// waits 40 ms for a second one before it acknowledges the first.
+    /// The kernel doubles `sendBufferBytes`, so two sends fit. With only one segment in flight, the
+    /// client delays its acknowledgement by 40 ms.
     private static let sendBytesMax = UInt32(Audience.sendBufferBytes)
     /// Event data up to this size may be copied for each stream. Longer data is shared, even by
     /// streams whose event ids differ.

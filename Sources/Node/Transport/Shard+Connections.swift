@@ -9,7 +9,7 @@ extension Shard {
 
     /// Gives an accepted socket to the shard with the fewest connections. This spreads even a few
     /// connections evenly, which the kernel's distribution over several listeners does not.
-    mutating func deal(_ fd: Int32, listener: UInt32) {
+    mutating func assignToShard(_ fd: Int32, listener: UInt32) {
         let target = unsafe state.pointee.leastBurdened
         // Counted here, so that a whole batch of accepted sockets is spread as well.
         unsafe state.pointee.shardConnections[target].add(1, ordering: .relaxed)

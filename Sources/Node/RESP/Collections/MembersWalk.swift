@@ -5,10 +5,16 @@ import Wire
 /// of members, so the command can pause after any of them. It continues as long as the collections
 /// are unchanged.
 struct MembersWalk {
+    /// A step ends once its members have this many bytes.
+    private static let stepBytesMax = 256 * 1024
+    private static let measuredMembersMax = 1024
+
     /// How many members the command may still visit before the next pause.
     var steps = Int.max
     /// The command runs in several steps, with pauses between them.
     var isSliced = false
+    /// A step ends early if its members are long, so that the caller can count their copies.
+    var limitsBytes = false
     var hasBegun = false
     /// The result is complete in `RESPState.members`. It is still to be stored, or written as the
     /// reply.
@@ -36,9 +42,22 @@ struct MembersWalk {
         _ ranks: Range<Int>, of members: Members, isReversed: Bool = false,
         _ body: (Member) -> Void
     ) -> Bool {
-        let (part, isLast) = next(ranks, isReversed: isReversed)
-        members.each(part, isReversed: isReversed, body)
-        return isLast
+        guard limitsBytes, members.bytes > Self.stepBytesMax else {
+            let (part, isLast) = next(ranks, isReversed: isReversed)
+            members.each(part, isReversed: isReversed, body)
+            return isLast
+        }
+        steps = min(steps, Self.measuredMembersMax)
+        var ahead = self
+        var (count, bytes) = (0, 0)
+        members.each(ahead.next(ranks, isReversed: isReversed).part, isReversed: isReversed) {
+            guard bytes < Self.stepBytesMax else { return }
+            count += 1
+            bytes += unsafe $0.name.count + $0.value.count
+            body($0)
+        }
+        if bytes >= Self.stepBytesMax { steps = count }
+        return next(ranks, isReversed: isReversed).isLast
     }
 
     /// The next part of a range of ranks, and whether it is the last.
@@ -69,13 +88,20 @@ struct MembersWalk {
 }
 
 extension Shard {
-    /// Runs the whole command in one step, without pauses.
+    /// Runs the whole command at once. A long reply is counted as client memory while it grows.
     mutating func walkMembers(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
     ) {
         var walk = MembersWalk()
-        _ = continueWalk(&walk, facts, words, context, into: &out)
+        walk.limitsBytes = !facts.flags.contains(.write)
+        let start = out.count
+        var movedCount = start
+        while !continueWalk(&walk, facts, words, context, into: &out), walk.limitsBytes,
+            countReply(&out, from: start, &movedCount)
+        {
+            walk.steps = .max
+        }
     }
 
     /// Continues a command for as many members as `walk.steps` allows. True: the reply is complete.

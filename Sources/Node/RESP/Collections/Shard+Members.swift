@@ -85,6 +85,15 @@ extension Shard {
 
     // MARK: Walking
 
+    /// The longest member that is compared with a pattern. The matcher needs 32 bytes for each of
+    /// its bytes.
+    private static let matchedBytesMax = 64 * 1024
+    /// A scan returns early after this much work, which takes a few milliseconds. A unit is about
+    /// one byte copied.
+    private static let scanWorkMax = 4 << 20
+    /// MATCH fails after this much work in one call.
+    private static let matchWorkMax = 20 << 20
+
     /// HSCAN, SSCAN and ZSCAN.
     mutating func scanMembers(
         _ words: RESPWords, _ kind: ValueKind, _ context: RESPContext, into out: inout RESPWriter
@@ -116,6 +125,7 @@ extension Shard {
                     guard number >= 1 else { return out.error(Self.syntaxError) }
                     wanted = number
                 } else if unsafe words[place].isOption("match") {
+                    guard value.count <= Key.bytesMax else { return out.error(Self.longPattern) }
                     // A lone `*` must also match the empty name. The glob matcher would not match
                     // it, just as in Redis.
                     let isAll = unsafe value.count == 1 && value[0] == UInt8(ascii: "*")
@@ -128,16 +138,37 @@ extension Shard {
         let start = out.count
         var found = 0
         let nowMs = turn.wallMs
-        let next = members.scan(cursor, count: Int(min(wanted, 1 << 20))) { member in
-            if member.isExpired(at: nowMs) { return }
-            if let pattern = unsafe pattern, unsafe !Glob.matches(pattern, member.name) { return }
-            unsafe out.bulk(member.name)
-            found += 1
-            guard hasValues else { return }
-            if kind == .hash { unsafe out.bulk(member.value) }
-            if kind == .sortedSet { unsafe RESPNumber.text(member.score) { unsafe out.bulk($0) } }
-            found += 1
-        }
+        let workPerByte = unsafe pattern.map { 8 + $0.count / 16 } ?? 1
+        var (next, work, written, movedCount) = (cursor, 0, 0, start)
+        var hasFailed = false
+        // The cursor can only stop between pages, and one page may refer to 200 long members.
+        repeat {
+            next = members.scan(next, count: 1) { member in
+                wanted -= 1
+                work += unsafe 128 + member.name.count * workPerByte
+                if hasFailed || member.isExpired(at: nowMs) { return }
+                if let pattern = unsafe pattern {
+                    if unsafe member.name.count > Self.matchedBytesMax || work > Self.matchWorkMax {
+                        out.rewind(to: start)
+                        out.error(
+                            "ERR the members are too long for MATCH, at most 64 KiB: scan without it"
+                        )
+                        hasFailed = true
+                        return
+                    }
+                    guard unsafe Glob.matches(pattern, member.name) else { return }
+                }
+                unsafe out.bulk(member.name)
+                if hasValues, kind == .hash { unsafe out.bulk(member.value) }
+                if hasValues, kind == .sortedSet {
+                    unsafe RESPNumber.text(member.score) { unsafe out.bulk($0) }
+                }
+                found += hasValues ? 2 : 1
+                written += unsafe member.value.count
+                hasFailed = !countReply(&out, from: start, &movedCount)
+            }
+        } while next != 0 && wanted > 0 && work + written < Self.scanWorkMax && !hasFailed
+        if hasFailed { return }
         out.insertScanHead(cursor: next, found, at: start)
     }
 
@@ -196,14 +227,14 @@ extension Shard {
             guard withMore else { return }
             if kind == .hash { unsafe out.bulk(member.value) } else { out.double(member.score) }
         }
+        let start = out.count
+        var movedCount = start
         if count < 0 {
             // The same member may be drawn more than once.
             guard -count <= Self.drawsMax else {
                 return out.error("ERR value is out of range, at most 1048576 members are drawn")
             }
-            let start = out.count
             out.array(Int(-count) * (withMore && !isPair ? 2 : 1))
-            var movedCount = out.count
             for _ in 0..<Int(-count) {
                 guard countReply(&out, from: start, &movedCount) else { return }
                 write(members.member(at: Int.random(in: 0..<members.count)), &out)
@@ -213,6 +244,7 @@ extension Shard {
         let wanted = Int(min(count, Int64(members.count)))
         out.array(wanted * (withMore && !isPair ? 2 : 1))
         for rank in Self.randomRanks(wanted, of: members.count) {
+            guard countReply(&out, from: start, &movedCount) else { return }
             write(members.member(at: rank), &out)
         }
     }

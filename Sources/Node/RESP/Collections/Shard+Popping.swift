@@ -104,11 +104,18 @@ extension Shard {
 
     /// Writes elements to the reply and removes them from the list. If that fails, the error
     /// replaces the whole reply.
-    private mutating func take(
+    mutating func take(
         _ count: Int, from list: ListForm, _ key: UnsafeRawBufferPointer, fromFront: Bool,
         _ context: RESPContext, replyStart: Int, into out: inout RESPWriter
     ) {
         var place = fromFront ? 0 : list.used
+        if count > 1, list.used > settings.valueBytesMax {
+            var end = place
+            for _ in 0..<count {
+                end = unsafe fromFront ? list.element(at: end).1 : list.place(before: end)
+            }
+            guard hasRoomToCopy(abs(end - place), into: &out, from: replyStart) else { return }
+        }
         for _ in 0..<count {
             if fromFront {
                 let (bytes, next) = unsafe list.element(at: place)

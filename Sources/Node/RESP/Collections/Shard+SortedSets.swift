@@ -457,6 +457,7 @@ extension Shard {
         let count = Int(min(wanted, Int64(members.count)))
         guard count > 0 else { return out.array(0) }
         let ranks = isMax ? (members.count - count)..<members.count : 0..<count
+        guard hasRoomToCopy(ranks, of: members, into: &out) else { return }
         let before = out.count
         let isPair = words.count == 3 && out.version == 3
         out.array(count * (isPair ? 1 : 2))
@@ -484,6 +485,7 @@ extension Shard {
             let count = Int(min(asked.count, Int64(members.count)))
             let isMax = asked.isSecond
             let ranks = isMax ? (members.count - count)..<members.count : 0..<count
+            guard hasRoomToCopy(ranks, of: members, into: &out) else { return }
             let before = out.count
             out.array(2)
             unsafe out.bulk(words[place])

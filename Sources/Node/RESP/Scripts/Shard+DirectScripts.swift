@@ -65,7 +65,7 @@ extension Shard {
     ) -> Bool {
         guard words.count <= Self.directWordsMax, words.packedBytes <= Message.inlineBytesMax,
             mail.pending.hasFreeForRequest, !store.commitPoint.waitsForDisk, !hasOverdueScript,
-            unsafe !resp.pointee.isBlockedBySnapshot
+            !store.transactions.isBlockedBySnapshot
         else { return false }
         return unsafe session.pointee.tracking == nil
             && !state.pointee.desk.care.contains(.monitors)
@@ -141,7 +141,7 @@ extension Shard {
         let mark = store.logMark
         store.logMark = LogMark()
         noteUncommitted(mark)
-        if !claim.isEmpty { unsafe resp.pointee.locks.hold(claim, for: mark.transaction) }
+        if !claim.isEmpty { store.locks.hold(claim, for: mark.transaction) }
         flushReplies(line)
         unsafe resp.pointee.revealedWrite = 0
         if line.state == .open, !mail.pending.hasFree { close(line) }
@@ -163,7 +163,7 @@ extension Shard {
         transaction.script = run
         transaction.hasBegunWriting = run.hasWritten
         if mark.last > 0 { transaction.note(mark.last, of: number) }
-        if transaction.writes { unsafe resp.pointee.activeWriters += 1 }
+        if transaction.writes { store.transactions.activeWriters += 1 }
         let place = UnsafeMutablePointer<RESPTransaction>.allocate(capacity: 1)
         unsafe place.initialize(to: transaction)
         unsafe holdHome(for: place)

@@ -13,7 +13,7 @@ extension Shard {
         guard let asked = sorting(facts.command, words, into: &out),
             let found = unsafe elements(of: words[1], context, into: &out)
         else { return }
-        var budget = SortBudget(bytes: 2 * settings.valueBytesMax)
+        var budget = sortBudget
         let order = SortOrder(asked, found.elements.count, isSet: found.kind == .set)
         guard
             let sorted = order.isKept
@@ -44,6 +44,8 @@ extension Shard {
         unsafe storeList(results.map { $0 ?? [] }, words[target], context, into: &out)
     }
 
+    private var sortBudget: SortBudget { SortBudget(bytes: 2 * settings.valueBytesMax) }
+
     /// The elements of a key that can be sorted; nil when the error has been written.
     private mutating func elements(
         of key: UnsafeRawBufferPointer, _ context: RESPContext, into out: inout RESPWriter
@@ -64,7 +66,7 @@ extension Shard {
     private func sortable(
         _ kind: ValueKind, _ value: UnsafeRawBufferPointer, into out: inout RESPWriter
     ) -> (elements: [[UInt8]], kind: ValueKind)? {
-        guard let elements = unsafe SortOrder.elements(kind, value) else {
+        guard let elements = unsafe SortOrder.elements(kind, value, sortBudget) else {
             out.error(
                 [.list, .set, .sortedSet].contains(kind) ? SortBudget.refusal : Self.wrongType)
             return nil
@@ -128,7 +130,7 @@ extension Shard {
                 weight = value.bytes
             }
             if order.isText {
-                one.text = weight
+                one.text = asked.target == nil ? weight.map(SortOrder.beforeZero) : weight
             } else if let weight {
                 guard let number = unsafe weight.withUnsafeBytes({ unsafe RESPNumber.double($0) })
                 else {
@@ -145,17 +147,15 @@ extension Shard {
             all.append(one)
         }
         let isText = order.isText
-        let isPlain = asked.target != nil
         func comes(_ one: Weighed, _ other: Weighed) -> Bool {
             if isText {
                 guard let left = one.text, let right = other.text else {
                     return one.text == nil && other.text != nil
                 }
-                return isPlain
-                    ? left.lexicographicallyPrecedes(right) : SortOrder.collates(left, right)
+                return SortOrder.precedes(left, right)
             }
             if one.number != other.number { return one.number < other.number }
-            return one.element.lexicographicallyPrecedes(other.element)
+            return SortOrder.precedes(one.element, other.element)
         }
         if asked.isDescending { all.sort { comes($1, $0) } } else { all.sort(by: comes) }
         return all[order.range].map(\.element)
@@ -335,11 +335,11 @@ extension Shard {
             let value = unsafe block.withUnsafeBytes({ unsafe ReplyText.bulk($0) }),
             let elements = unsafe value.withUnsafeBytes({ bytes in
                 let (value, _) = unsafe RecordBlock.read(bytes)
-                return unsafe SortOrder.elements(value.kind, value.bytes)
+                return unsafe SortOrder.elements(value.kind, value.bytes, sortBudget)
             })
         else { return [] }
         var named: [(shard: Int, keys: [[UInt8]])] = []
-        var budget = SortBudget(bytes: 2 * settings.valueBytesMax)
+        var budget = sortBudget
         var seen = Set([unsafe Array(words[1])])
         for place in 2..<max(2, words.count - 1)
         where unsafe words[place].isOption("by") || words[place].isOption("get") {
@@ -459,8 +459,15 @@ struct SortOrder {
     }
 
     /// The elements of a collection; nil: it is of another kind, or too long.
-    static func elements(_ kind: ValueKind, _ value: UnsafeRawBufferPointer) -> [[UInt8]]? {
+    static func elements(
+        _ kind: ValueKind, _ value: UnsafeRawBufferPointer, _ budget: SortBudget
+    ) -> [[UInt8]]? {
         var all: [[UInt8]] = []
+        var bytesLeft = budget.bytes
+        func add(_ element: UnsafeRawBufferPointer) {
+            bytesLeft -= element.count
+            if bytesLeft >= 0 { unsafe all.append(Array(element)) }
+        }
         switch kind {
         case .list:
             let list = unsafe ListForm(value)
@@ -468,23 +475,27 @@ struct SortOrder {
             var at = 0
             for _ in 0..<list.count {
                 let (bytes, next) = unsafe list.element(at: at)
-                unsafe all.append(Array(bytes))
+                unsafe add(bytes)
                 at = next
             }
         case .set, .sortedSet:
             let members = unsafe Members(value)
             guard members.count <= SortBudget.countMax else { return nil }
-            members.each(0..<members.count) { unsafe all.append(Array($0.name)) }
+            members.each(0..<members.count) { unsafe add($0.name) }
         default: return nil
         }
-        return all
+        return bytesLeft >= 0 ? all : nil
     }
 
-    /// Whether a text comes first in the order of the locale.
-    static func collates(_ one: [UInt8], _ other: [UInt8]) -> Bool {
-        let (one, other) = (
-            (one + [0]).map { CChar(bitPattern: $0) }, (other + [0]).map { CChar(bitPattern: $0) }
-        )
-        return unsafe strcoll(one, other) < 0
+    /// Whether `one` comes first, byte by byte.
+    static func precedes(_ one: [UInt8], _ other: [UInt8]) -> Bool {
+        let shared = min(one.count, other.count)
+        let order = shared == 0 ? 0 : unsafe memcmp(one, other, shared)
+        return order == 0 ? one.count < other.count : order < 0
+    }
+
+    /// Redis compares texts with `strcoll` unless it stores the result, and that stops at a zero byte.
+    static func beforeZero(_ text: [UInt8]) -> [UInt8] {
+        text.firstIndex(of: 0).map { Array(text[..<$0]) } ?? text
     }
 }
