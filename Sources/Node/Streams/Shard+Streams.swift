@@ -371,7 +371,11 @@ extension Shard {
         }
         if unsafe stream.pointee.beatMs <= turn.nowMs {
             unsafe stream.pointee.beatMs = turn.nowMs + settings.heartbeatMs
-            if unsafe stream.pointee.heldBytes == 0 { sendHeartbeat(number) }
+            // A comment tells clients that the present state is complete. They then take the
+            // records that it did not list as deleted.
+            if unsafe stream.pointee.heldBytes == 0, unsafe stream.pointee.pending == 0 {
+                sendHeartbeat(number)
+            }
         }
         setStreamDeadline(line, number)
     }
