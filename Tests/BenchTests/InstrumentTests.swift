@@ -208,6 +208,7 @@ import Testing
     ) throws {
         var faults = Faults()
         faults.cutEvery = 10
+        faults.cutsBeforeEvent = 50
         let (report, injected) = try run(
             push + "--duration 1s --rate 50 --listeners 4 --connections 1 --stale 60s "
                 + "--drain 5s " + words, faults)
@@ -223,6 +224,7 @@ import Testing
     @Test func `a server that goes on with an event too many is found out`() throws {
         var faults = Faults()
         faults.cutEvery = 10
+        faults.cutsBeforeEvent = 50
         faults.resumption = .replayOneTooMany
         let (report, injected) = try run(
             push + "--duration 1s --rate 50 --listeners 3 --connections 1 --stale 60s --drain 5s",
@@ -236,6 +238,7 @@ import Testing
     func `what a reset stands for was not missed`(_ words: String) throws {
         var faults = Faults()
         faults.cutEvery = 10
+        faults.cutsBeforeEvent = 50
         faults.resumption = .reset
         let (report, injected) = try run(
             push + "--duration 1s --rate 50 --listeners 3 --connections 1 --stale 60s --drain 5s "
@@ -252,6 +255,7 @@ import Testing
     @Test func `what is left out in silence after a stream has ended was missed`() throws {
         var faults = Faults()
         faults.cutEvery = 10
+        faults.cutsBeforeEvent = 50
         faults.resumption = .silence
         let (report, injected) = try run(
             push + "--duration 1s --rate 50 --listeners 3 --connections 1 --stale 60s --drain 1s",

@@ -27,6 +27,8 @@ public struct Faults: Sendable {
     public var laggedEvery = 0
     /// After every n-th event of each listener its stream ends.
     public var cutEvery = 0
+    /// A run ends with its last event, so it may end while a stream that was cut then reconnects.
+    public var cutsBeforeEvent = Int.max
     /// What a listener gets that comes back with the id of its last event.
     public enum Resumption: Sendable { case replay, replayOneTooMany, reset, silence }
     public var resumption = Resumption.replay
@@ -200,9 +202,15 @@ public final class FaultyServer: Sendable {
             state.withLock { $0.injected.refused += 1 }
             return write(fd, "HTTP/1.1 503 Busy\r\nContent-Length: 4\r\n\r\nbusy")
         }
-        guard write(fd, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok") else { return false }
-        if words[0] != "GET" { publish(key, body) }
-        return true
+        let reply = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+        if words[0] == "GET" { return write(fd, reply) }
+        // One lock covers both, or a write that follows this reply could be published first.
+        return fanOut.withLock { count in
+            guard write(fd, reply) else { return false }
+            count += 1
+            publish(count, key, body)
+            return true
+        }
     }
 
     private func waitForStallsEnd() {
@@ -299,22 +307,20 @@ public final class FaultyServer: Sendable {
 
     // MARK: Events
 
-    private func publish(_ key: Substring, _ body: [UInt8]) {
-        fanOut.withLock { event in
-            event += 1
-            let streams = state.withLock { state in
-                state.injected.events += 1
-                return state.streams.indices.filter { state.streams[$0].key == key }
-            }
-            if Self.isDue(event, faults.heldEvery) {
-                state.withLock { $0.injected.held += 1 }
-                usleep(UInt32(faults.heldMs * 1000))
-            }
-            state.withLock { $0.history.append((event, key, body)) }
-            for place in streams { deliver(event, body, to: place) }
-            for fd in state.withLock({ Self.due(&$0, faults.cutEvery) }) {
-                shutdown(fd, Int32(SHUT_RDWR))
-            }
+    private func publish(_ event: Int, _ key: Substring, _ body: [UInt8]) {
+        let streams = state.withLock { state in
+            state.injected.events += 1
+            return state.streams.indices.filter { state.streams[$0].key == key }
+        }
+        if Self.isDue(event, faults.heldEvery) {
+            state.withLock { $0.injected.held += 1 }
+            usleep(UInt32(faults.heldMs * 1000))
+        }
+        state.withLock { $0.history.append((event, key, body)) }
+        for place in streams { deliver(event, body, to: place) }
+        guard event < faults.cutsBeforeEvent else { return }
+        for fd in state.withLock({ Self.due(&$0, faults.cutEvery) }) {
+            shutdown(fd, Int32(SHUT_RDWR))
         }
     }
 
