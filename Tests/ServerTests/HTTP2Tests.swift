@@ -177,15 +177,15 @@ import Testing
             #expect(try RESPCaller(server).ask("SET", "k", "v") == "OK")
             let observer = try server.connect()
             let link = try hold(server) { $0.ask("GET", "/key/k") }
-            var share = 0.0
-            _ = try becomes {
-                let pool = try #require(
-                    try observer.ask("GET", "/metrics", "Accept: application/json\r\n").json?[
-                        "block_pool"])
-                share = Double(pool["used_bytes"]?.int ?? 0) / Double(pool["limit_bytes"]?.int ?? 1)
-                return share > 0.75
+            func usedShare() throws -> Double {
+                let reply = try observer.ask("GET", "/metrics", "Accept: application/json\r\n")
+                let pool = try #require(reply.json?["block_pool"])
+                return Double(pool["used_bytes"]?.int ?? 0) / Double(pool["limit_bytes"]?.int ?? 1)
             }
-            #expect((0.75..<0.95).contains(share))
+            _ = try becomes { try usedShare() > 0.75 }
+            // The first answer may come while the pool is still filling.
+            let shares = try (0..<10).map { _ in try usedShare() }
+            #expect(shares.allSatisfy { (0.75..<0.95).contains($0) }, "\(shares)")
             withExtendedLifetime(link) {}
         }
     }
