@@ -9,7 +9,8 @@ import Glibc
 ///
 /// - `receive` continues until `pause`, EOF or `close`. The owner returns every buffer with
 ///   `recycle`. Running out of buffers parks a socket and is never an error.
-/// - One send is in flight per socket. It completes when all of its bytes are sent.
+/// - One send is in flight per socket. It completes when all of its bytes are sent. A long send
+///   may start a few turns later; see `LongSends`.
 /// - After `close`, the only new completion for the socket is `closed`. The memory of a send must
 ///   stay valid until then. The owner must skip the socket's remaining completions in the current
 ///   batch, and recycle their buffers.

@@ -22,6 +22,12 @@
         static let blocked = Flags(rawValue: 1 << 9)
         /// io_uring: the poll reported writability while a send was in flight.
         static let writable = Flags(rawValue: 1 << 10)
+        /// A send waits in `LongSends` and has not started.
+        static let postponed = Flags(rawValue: 1 << 11)
+        /// The index is in the queue of `LongSends`.
+        static let listedToSend = Flags(rawValue: 1 << 12)
+        /// These flags outlive the socket, because its index stays in the queues.
+        static var keptAfterClose: Flags { [.listed, .listedToSend] }
     }
 
     var fd: Int32

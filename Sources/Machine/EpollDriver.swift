@@ -34,6 +34,7 @@ import Glibc
     private(set) var isBehind = false
     /// Sockets that may have bytes to read and whose owner wants them.
     private var toRead: IndexQueue
+    private var longSends: LongSends
     private var own: CompletionList
     private var batch: CompletionList
     private let events: UnsafeMutablePointer<epoll_event>
@@ -53,6 +54,7 @@ import Glibc
         let bufferPages = try Pages(
             byteCount: limits.receiveBufferCount * limits.receiveBufferBytes)
         let toRead = try IndexQueue(capacity: limits.socketsMax)
+        let longSends = try LongSends(socketsMax: limits.socketsMax)
         let count = limits.receiveBufferCount
         let freeBuffers = try FreeList(count, capacity: count, kept: Self.warmBuffers)
         self.epollFD = epollFD
@@ -62,6 +64,7 @@ import Glibc
         self.endpointPages = endpointPages
         self.bufferPages = bufferPages
         self.toRead = toRead
+        self.longSends = longSends
         self.freeBuffers = freeBuffers
         own = CompletionList(capacity: limits.batchMax)
         batch = CompletionList(capacity: limits.batchMax * 2)
@@ -99,8 +102,9 @@ import Glibc
         unsafe invariant(!endpoint.pointee.flags.contains(.open), "slot \(index) is opened twice")
         unsafe endpoint.pointee.fd = fd
         unsafe endpoint.pointee.generation &+= 1
-        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.listed).union(
-            .open)
+        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.keptAfterClose)
+            .union(
+                .open)
         let interest = Self.readable | Self.writable | Self.hangUp | nt_epoll_edge
         watch(fd, interest, mark: mark(of: index))
     }
@@ -121,10 +125,11 @@ import Glibc
     mutating func send(_ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
         let endpoint = unsafe endpoints + Int(index)
         unsafe invariant(
-            endpoint.pointee.flags.intersection([.open, .closing, .sending]) == .open,
+            endpoint.pointee.flags.intersection([.open, .closing, .sending, .postponed]) == .open,
             "a second send, or one on a closed socket, for slot \(index)")
         unsafe endpoint.pointee.sendBase = unsafe bytes
         unsafe endpoint.pointee.sendCount = count
+        guard unsafe longSends.admit(index, endpoint) else { return false }
         switch sendOn(index) {
         case .done: return true
         case .blocked: break
@@ -143,7 +148,7 @@ import Glibc
         // Closing removes the socket from the epoll set. Its remaining events in this batch are
         // skipped, because their generation is stale.
         unsafe Glibc.close(endpoint.pointee.fd)
-        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.listed)
+        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.keptAfterClose)
         own.append(Completion(.closed, index: index))
     }
 
@@ -167,7 +172,10 @@ import Glibc
     mutating func wait(timeoutNs: UInt64?) -> UnsafeBufferPointer<Completion> {
         batch.removeAll()
         moveOwn()
-        let mustLook = batch.count > 0 || (toRead.count > 0 && freeBuffers.count > 0)
+        while let index = unsafe longSends.next(of: endpoints) { continueSend(index) }
+        longSends.beginTurn()
+        let mustLook =
+            batch.count > 0 || !longSends.isEmpty || (toRead.count > 0 && freeBuffers.count > 0)
         let count = waitForEvents(timeoutNs: mustLook ? 0 : timeoutNs)
         isBehind = Int(count) == limits.batchMax
         // EINTR, the only failure possible here, is an empty batch.
@@ -218,11 +226,15 @@ import Glibc
         if happened & (Self.writable | Self.hangUp) != 0,
             unsafe endpoint.pointee.flags.contains(.sending)
         {
-            switch sendOn(index) {
-            case .done: batch.append(Completion(.sent, index: index))
-            case .blocked: break
-            case .failed(let code): batch.append(Completion(.sent, index: index, result: -code))
-            }
+            continueSend(index)
+        }
+    }
+
+    private mutating func continueSend(_ index: UInt32) {
+        switch sendOn(index) {
+        case .done: batch.append(Completion(.sent, index: index))
+        case .blocked: break
+        case .failed(let code): batch.append(Completion(.sent, index: index, result: -code))
         }
     }
 

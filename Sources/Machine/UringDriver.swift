@@ -46,6 +46,7 @@ import Glibc
     /// See `Driver.sendInSlices`.
     var sendsInSlices = false
     private var parked: IndexQueue
+    private var longSends: LongSends
     private var own: CompletionList
     private var batch: CompletionList
     private let taken: UnsafeMutablePointer<io_uring_cqe>
@@ -71,13 +72,14 @@ import Glibc
             let ringPages = try Pages(
                 byteCount: limits.receiveBufferCount * MemoryLayout<io_uring_buf>.stride)
             let parked = try IndexQueue(capacity: limits.socketsMax)
+            let longSends = try LongSends(socketsMax: limits.socketsMax)
             let count = limits.receiveBufferCount
             let spareBuffers = try FreeList(count, capacity: count, kept: 0)
             unsafe try registerBuffers(ring, at: ringPages.base, count: limits.receiveBufferCount)
             return unsafe UringDriver(
                 ring: ring, limits: limits, features: features, waker: waker,
                 endpointPages: endpointPages, bufferPages: bufferPages, ringPages: ringPages,
-                parked: parked, spareBuffers: spareBuffers)
+                parked: parked, longSends: longSends, spareBuffers: spareBuffers)
         } catch {
             unsafe io_uring_queue_exit(ring)
             unsafe ring.deallocate()
@@ -136,7 +138,8 @@ import Glibc
     private init(
         ring: UnsafeMutablePointer<io_uring>, limits: DriverLimits, features: IOFeatures,
         waker: Waker, endpointPages: consuming Pages, bufferPages: consuming Pages,
-        ringPages: consuming Pages, parked: consuming IndexQueue, spareBuffers: consuming FreeList
+        ringPages: consuming Pages, parked: consuming IndexQueue, longSends: consuming LongSends,
+        spareBuffers: consuming FreeList
     ) {
         unsafe bufferRing = ringPages.bound(to: io_uring_buf_ring.self)
         unsafe self.ring = unsafe ring
@@ -148,6 +151,7 @@ import Glibc
         self.bufferPages = bufferPages
         self.ringPages = ringPages
         self.parked = parked
+        self.longSends = longSends
         self.spareBuffers = spareBuffers
         own = CompletionList(capacity: limits.batchMax)
         batch = CompletionList(capacity: limits.batchMax * 2)
@@ -202,8 +206,9 @@ import Glibc
         unsafe invariant(!endpoint.pointee.flags.contains(.open), "slot \(index) is opened twice")
         unsafe endpoint.pointee.fd = fd
         unsafe endpoint.pointee.generation &+= 1
-        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.listed).union(
-            .open)
+        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.keptAfterClose)
+            .union(
+                .open)
     }
 
     mutating func receive(_ index: UInt32) {
@@ -229,12 +234,11 @@ import Glibc
     mutating func send(_ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
         let endpoint = unsafe endpoints + Int(index)
         unsafe invariant(
-            endpoint.pointee.flags.intersection([.open, .closing, .sending]) == .open,
+            endpoint.pointee.flags.intersection([.open, .closing, .sending, .postponed]) == .open,
             "a second send, or one on a closed socket, for slot \(index)")
-        unsafe endpoint.pointee.flags.insert(.sending)
         unsafe endpoint.pointee.sendBase = unsafe bytes
         unsafe endpoint.pointee.sendCount = count
-        submitSend(index)
+        if unsafe longSends.admit(index, endpoint) { startSend(index) }
         return false
     }
 
@@ -303,10 +307,12 @@ import Glibc
         if parked.count > 0 { offerMore(buffersOffered) }
         showReturnedBuffers()
         armParked()
+        while let index = unsafe longSends.next(of: endpoints) { startSend(index) }
+        longSends.beginTurn()
         // Parked sockets may have bytes while the armed ones have none. So the driver must not
         // block while it can arm more sockets.
         let hasMoreToArm = parked.count > 0 && buffersOut < buffersOffered
-        let timeout = own.count > 0 || hasMoreToArm ? 0 : timeoutNs
+        let timeout = own.count > 0 || hasMoreToArm || !longSends.isEmpty ? 0 : timeoutNs
         if timeout == 0 {
             _ = unsafe io_uring_submit_and_get_events(ring)
         } else {
@@ -512,6 +518,12 @@ import Glibc
         unsafe endpoint.pointee.flags.insert(.receiving)
     }
 
+    @inline(__always)
+    private mutating func startSend(_ index: UInt32) {
+        unsafe endpoints[Int(index)].flags.insert(.sending)
+        submitSend(index)
+    }
+
     private mutating func submitSend(_ index: UInt32) {
         let endpoint = unsafe endpoints + Int(index)
         if sendsInSlices, unsafe io_uring_sq_ready(ring) >= Self.sliceMax {
@@ -568,7 +580,7 @@ import Glibc
         guard unsafe endpoint.pointee.flags.isDisjoint(with: pending) else { return }
         unsafe Glibc.close(endpoint.pointee.fd)
         // A parked socket's index stays in the queue and is skipped when its turn comes.
-        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.listed)
+        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.keptAfterClose)
         own.append(Completion(.closed, index: index))
     }
 

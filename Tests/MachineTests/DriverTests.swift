@@ -325,6 +325,44 @@ import Testing
     // MARK: Sending
 
     @Test(arguments: DriverKind.allCases)
+    func `a short send overtakes long sends, and each turn starts only a few of them`(
+        _ kind: DriverKind
+    ) throws {
+        let rig = try DriverRig(kind)
+        defer { rig.end() }
+        let long = Filler(count: LongSends.bytesPerTurn / 4)
+        let peers = Self.open(21, in: rig)
+        defer { for peer in peers { peer.close() } }
+        var atOnce = (0..<20).count { rig.driver.send(UInt32($0), long.start, count: long.count) }
+        if rig.driver.send(20, Self.word.start, count: Self.word.count) { atOnce += 1 }
+        rig.turn()
+        #expect(peers[20].hear() == Array(Self.word.bytes))
+        #expect(peers[..<20].map { $0.hear().count } == (0..<20).map { $0 < 4 ? long.count : 0 })
+        #expect(rig.until { (0...20).map { rig.count(.sent, of: $0) }.reduce(atOnce, +) == 21 })
+        #expect(peers[4..<20].allSatisfy { $0.hear() == Array(long.bytes) })
+    }
+
+    @Test(arguments: DriverKind.allCases)
+    func `a long send that waits is dropped with its socket`(_ kind: DriverKind) throws {
+        let rig = try DriverRig(kind)
+        defer { rig.end() }
+        let long = Filler(count: LongSends.bytesPerTurn / 4)
+        let peers = Self.open(60, in: rig)
+        defer { for peer in peers { peer.close() } }
+        for index in UInt32(0)..<60 { _ = rig.driver.send(index, long.start, count: long.count) }
+        #expect(rig.close(58) && rig.close(59))
+        // The next socket in the slot must get only its own bytes.
+        let (ours, next) = Peer.pair()
+        defer { next.close() }
+        rig.driver.open(59, fd: ours)
+        #expect(!rig.driver.send(59, long.start + 1, count: long.count - 1))
+        #expect(rig.until { rig.count(.sent, of: 59) == 1 })
+        #expect(next.hear() == Array(long.bytes.dropFirst()))
+        #expect(peers[58].hear().isEmpty && peers[59].hear().isEmpty)
+        #expect(rig.count(.sent, of: 58) == 0)
+    }
+
+    @Test(arguments: DriverKind.allCases)
     func `a send larger than the socket's buffer completes once, when all has left`(
         _ kind: DriverKind
     ) throws {
@@ -567,6 +605,14 @@ import Testing
     // MARK: Private parts
 
     private static let word = Filler(count: 11)
+
+    private static func open(_ count: UInt32, in rig: DriverRig) -> [Peer] {
+        (0..<count).map { index in
+            let (ours, peer) = Peer.pair()
+            rig.driver.open(index, fd: ours)
+            return peer
+        }
+    }
 }
 
 /// Sets the soft limit and answers what it was.
