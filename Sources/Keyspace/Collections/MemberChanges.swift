@@ -103,8 +103,7 @@ extension Keyspace {
         let old = live.map { unsafe Members($0.value) } ?? Members(none: head.kind)
         invariant(old.kind == head.kind, "a change of another kind of collection than there is")
         if old.isPaged { return unsafe changePages(edits, head, key, ref, skipsUnchanged) }
-        random = random &* 0x9E37_79B9_7F4A_7C15 &+ 0x632B_E59B_D9B4_E019
-        members.begin(with: old, seed: random)
+        members.begin(with: old, seed: memberSeed(key))
         var place = 0
         while let edit = unsafe MemberEdits.edit(edits, head.kind, at: &place) {
             if edit.isRemoval {
@@ -150,6 +149,12 @@ extension Keyspace {
         }
         if isUnchanged { return Made(ref: ref, edited: edited, isUnchanged: true) }
         return finish(ref, head, key, edited)
+    }
+
+    /// A secret that stays the same for one key. So a scan's cursor stays valid when the collection
+    /// loses its pages and gets new ones.
+    private func memberSeed(_ key: Key) -> UInt64 {
+        unsafe withUnsafeBytes(of: key.hash) { unsafe hashing.hash(0, $0) }
     }
 
     private func paged(_ ref: Ref) -> PagedMembers {
@@ -198,7 +203,7 @@ extension Keyspace {
         var new: Ref = 0
         if left.count <= MemberBuffer.flatCountMax / 2, left.bytes <= MemberBuffer.flatBytesMax / 4
         {
-            members.flatten(left, seed: random)
+            members.flatten(left, seed: memberSeed(key))
             new = unsafe store(head, key.hash, key.bytes, members.value, over: ref)
         } else if paged.isSparse {
             let pages = paged.pages.used - paged.pages.free

@@ -218,7 +218,8 @@ public struct Members {
     public func scan(_ cursor: UInt64, count: Int, _ body: (Member) -> Void) -> UInt64 {
         guard self.count > 0 else { return 0 }
         guard isPaged else {
-            if cursor == 0 { each(0..<self.count, body) }
+            // The cursor may come from a time when the collection still had pages.
+            each(0..<self.count, body)
             return 0
         }
         let tree = paged.hashed
