@@ -42,9 +42,11 @@ static void add_text(lua_State *L, script *s, const char *text, size_t count) {
         }
         add(L, s, text + plain, i - plain);
         add(L, s, escape, (size_t)size);
+        script_count_steps(s, 1);
         plain = i + 1;
     }
     add(L, s, text + plain, count - plain);
+    script_count_steps(s, count / 256);
     add(L, s, "\"", 1);
 }
 
@@ -112,6 +114,7 @@ static void add_value(lua_State *L, script *s, int depth) {
     if (++depth > s->json.encode_depth || !lua_checkstack(L, 4)) {
         luaL_error(L, "Cannot serialise, excessive nesting (%d)", depth);
     }
+    script_check_time(s);
     int length = array_length(L, s);
     if (length > 0) {
         for (int i = 1; i <= length; i++) {

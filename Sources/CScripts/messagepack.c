@@ -78,6 +78,7 @@ static void add_value(lua_State *L, script *s, int depth);
 
 static void add_table(lua_State *L, script *s, int depth) {
     luaL_checkstack(L, 4, "a table that nests too deep");
+    script_check_time(s);
     int length = array_length(L);
     if (length >= 0) {
         if (length <= 15) add_head(L, s, 0x90 | length, 0, 0);

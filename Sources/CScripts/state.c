@@ -247,7 +247,10 @@ static void hook(lua_State *L, lua_Debug *ignored) {
 
 void script_count_steps(script *s, size_t steps) {
     s->steps += steps;
-    if (s->steps < HOOK_STEPS) return;
+    if (s->steps >= HOOK_STEPS) script_check_time(s);
+}
+
+void script_check_time(script *s) {
     s->steps = 0;
     hook(s->L, NULL);
 }

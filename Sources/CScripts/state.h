@@ -22,6 +22,8 @@ void script_leave(script *s, int state);
 // Counts work that runs no Lua instruction, and lets the node serve others when the script's time is up. A step
 // is one value, or 256 bytes that were moved.
 void script_count_steps(script *s, size_t steps);
+// Checks the time now. Call it before work of unknown length, such as a walk through a table's empty slots.
+void script_check_time(script *s);
 // A buffer that had to be long once is not kept.
 void bytes_clear(struct bytes *b);
 // A number as commands and replies write it: whole ones without a point, others with the fewest digits that
