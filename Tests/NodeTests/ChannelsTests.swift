@@ -120,4 +120,11 @@ import Testing
         #expect(shares.count == 375)
         #expect(takeAll(3) > 100)
     }
+
+    @Test func `a greedy client does not shut out the others behind the same proxy`() {
+        var shares = FairShares(countMax: 1000)
+        while shares.take(1, for: 1) {}
+        while shares.take(1, for: 1, ignoresShare: true) {}
+        #expect(shares.count == 1000)
+    }
 }

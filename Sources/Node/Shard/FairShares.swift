@@ -11,10 +11,11 @@ struct FairShares {
 
     init(countMax: Int) { self.countMax = countMax }
 
-    /// Takes `wanted` units for an address. False: that is more than its share.
-    mutating func take(_ wanted: Int, for network: UInt64) -> Bool {
+    /// Takes `wanted` units for an address. False: that is more than its share. With
+    /// `ignoresShare`, only `countMax` limits it.
+    mutating func take(_ wanted: Int, for network: UInt64, ignoresShare: Bool = false) -> Bool {
         let own = counts[network, default: 0] + wanted
-        guard own <= countMax - count - wanted else { return false }
+        guard (ignoresShare ? 0 : own) <= countMax - count - wanted else { return false }
         counts[network] = own
         count += wanted
         return true

@@ -142,8 +142,13 @@ extension Shard {
         unsafe wanted.bytes.withUnsafeBytes { bytes in
             let topic = unsafe Topic(
                 wanted.table, isKey: wanted.isKey, bytes, store.keyspace.hashing)
-            let network = unsafe streams.audience.streams.place(number).pointee.network
-            guard streams.audience.shares.take(1, for: network) else { return false }
+            let stream = unsafe streams.audience.streams.place(number)
+            let network = unsafe stream.pointee.network
+            // Behind a proxy, all clients have one address. So a stream always gets its first topic.
+            let isFirst = unsafe stream.pointee.subscriptionCount == 0
+            guard streams.audience.shares.take(1, for: network, ignoresShare: isFirst) else {
+                return false
+            }
             guard let listener = streams.audience.topics.subscribe(topic, number) else {
                 streams.audience.shares.give(1, from: network)
                 return false
@@ -152,7 +157,6 @@ extension Shard {
                 store.registry.listen(to: wanted.table, begins: true)
             }
             let subscription = unsafe streams.audience.topics.subscription(listener)
-            let stream = unsafe streams.audience.streams.place(number)
             if unsafe stream.pointee.lastSubscription == TopicIndex.none {
                 unsafe stream.pointee.firstSubscription = listener
             } else {
@@ -371,8 +375,8 @@ extension Shard {
         }
         if unsafe stream.pointee.beatMs <= turn.nowMs {
             unsafe stream.pointee.beatMs = turn.nowMs + settings.heartbeatMs
-            // A comment tells clients that the present state is complete. They then take the
-            // records that it did not list as deleted.
+            // A heartbeat tells the client that the present state is complete. The client then
+            // deletes every record that it has not received.
             if unsafe stream.pointee.heldBytes == 0, unsafe stream.pointee.pending == 0 {
                 sendHeartbeat(number)
             }
