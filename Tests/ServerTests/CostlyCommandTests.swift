@@ -18,9 +18,11 @@ import Testing
                 try redis.ask("SADD", "s", String(repeating: "a", count: 900_000) + last) == "1")
         }
         #expect(try redis.ask("HSET", "short", "a", "1") == "1")
+        #expect(try redis.ask(["SADD", "z"] + (0..<1000).map { "\($0)" }) == "1000")
         for words in [
             ["SORT", "s", "ALPHA", "LIMIT", "0", "0"], ["SSCAN", "s", "0", "MATCH", "*a?b"],
             ["HSCAN", "short", "0", "MATCH", String(repeating: "?", count: 1025)],
+            ["ZUNION", "4000"] + many(4000, "z"),
             ["SORT", "l", "GET", "v*"], ["SORT", "l"] + many(300, "GET", "n*"),
             ["BITOP", "XOR", "{v1}d"] + many(100, "v1"), ["PFCOUNT"] + many(1025, "h"),
             ["EVAL", "return redis.call('set', 'k', ('x'):rep(2^20 + 1))", "0"],
@@ -49,6 +51,17 @@ import Testing
             """
         let pattern = String(repeating: "*", count: 500) + "a"
         #expect(try redis.ask("EVAL", script, "1", "s", pattern) == "600 in several calls")
+    }
+
+    @Test func `a MATCH that is refused says whether a member or the pattern is too long`() throws {
+        let server = try Server.start()
+        let redis = try RESPCaller(server)
+        #expect(try redis.ask("SADD", "long", String(repeating: "a", count: 70_000)) == "1")
+        #expect(try redis.ask("SSCAN", "long", "0", "MATCH", "b*").contains("at most 64 KiB"))
+        let members = (0..<40).map { "\($0)" + String(repeating: "a", count: 60_000) }
+        #expect(try redis.ask(["SADD", "many"] + members) == "40")
+        let pattern = String(repeating: "?", count: 1000)
+        #expect(try redis.ask("SSCAN", "many", "0", "MATCH", pattern).contains("a shorter pattern"))
     }
 
     @Test func `a collection of long members is not copied outside the memory for clients`() throws
@@ -86,6 +99,22 @@ import Testing
             _ = try redis.ask("ZADD", "few", score, score + String(repeating: "a", count: 200_000))
         }
         #expect(try redis.ask("EVAL", few, "1", "few") == "3 3a200001")
+    }
+
+    @Test func `a source on another shard is not copied if it does not fit`() throws {
+        let server = try NodeShape(io: .epoll, shards: 2).start([
+            "--client-memory", "8MiB", "--max-value", "1MiB",
+        ])
+        let redis = try RESPCaller(server)
+        for number in 0..<50 {
+            _ = try redis.ask("SADD", "s", "\(number)" + String(repeating: "a", count: 1_000_000))
+        }
+        let before = server.figures.residentPeakKiB
+        let replies = try ["a", "b", "c", "d", "e", "f"].map {
+            try redis.ask("SINTERCARD", "2", $0, "s").prefix(4)
+        }
+        #expect(Set(replies) == ["0", "-OOM"])
+        #expect(server.figures.isSanitized || server.figures.residentPeakKiB < before + 30_000)
     }
 
     @Test func `a user cannot hold others up by restoring a large collection`() throws {

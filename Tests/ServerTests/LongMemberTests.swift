@@ -42,6 +42,77 @@ import Testing
 
     static func names(_ range: Range<Int>) -> Set<Substring> { Set(range.map { "m\($0)" }) }
 
+    @Test func `a union with sources on another shard runs in steps too`() throws {
+        let server = try NodeShape(io: .epoll, shards: 2).start()
+        let redis = try RESPCaller(server)
+        _ = try redis.ask(["ZADD", "z"] + (0..<4000).flatMap { ["\($0)", "m\($0)"] })
+        // Some of these keys are on the shard of `z`, and some are not.
+        for target in ["a", "b", "c", "d", "e", "f"] {
+            let before = try Self.steps(server)
+            #expect(try redis.ask("ZUNIONSTORE", target, "1", "z", "WEIGHTS", "2") == "4000")
+            #expect(try Self.steps(server, awaiting: before + 10) >= before + 10, "\(target)")
+            #expect(try redis.ask("ZSCORE", target, "m3999") == "7998")
+        }
+        for key in ["a", "b", "c", "d", "e", "f"] {
+            #expect(try redis.ask("ZINTERCARD", "2", key, "z") == "4000")
+        }
+    }
+
+    @Test func `a union of a thousand small sets does not take a step for each member`() throws {
+        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let redis = try RESPCaller(server)
+        let keys = (0..<1000).map { "s\($0)" }
+        for key in keys {
+            _ = try redis.ask("SADD", key, key + "a", key + "b", key + "c", key + "d")
+        }
+        #expect(try redis.ask(["SUNIONSTORE", "all"] + keys) == "4000")
+        #expect(try redis.ask(["ZUNIONSTORE", "all", "1000"] + keys) == "4000")
+        #expect(try (2..<100).contains(Self.steps(server, awaiting: 2)))
+    }
+
+    @Test func `others are served between the costly scans of a transaction`() throws {
+        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let redis = try RESPCaller(server)
+        _ = try redis.ask(["SADD", "s"] + (0..<3000).map { "m\($0)" })
+        _ = try redis.ask("MULTI")
+        for _ in 0..<5 { _ = try redis.ask("SSCAN", "s", "0", "MATCH", "*x", "COUNT", "3000") }
+        #expect(try redis.ask("EXEC") == "[[0 []] [0 []] [0 []] [0 []] [0 []]]")
+        #expect(try Self.steps(server, awaiting: 5) >= 5)
+    }
+
+    @Test func `long members are removed a few in each step`() throws {
+        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let redis = try RESPCaller(server)
+        for score in 0..<21 {
+            let member = "\(score)" + String(repeating: "a", count: 200_000)
+            _ = try redis.ask("ZADD", "z", "\(score)", member)
+        }
+        #expect(try redis.ask("ZREMRANGEBYRANK", "z", "0", "-2") == "20")
+        #expect(try Self.steps(server, awaiting: 8) >= 8)
+    }
+
+    @Test(arguments: [0, 1000])
+    func `a scan finds every member that stays while the collection shrinks`(_ regrown: Int) throws
+    {
+        let server = try Server.start()
+        let redis = try RESPCaller(server)
+        let passing = (0..<2000).map { "t\($0)" }
+        _ = try redis.ask(["SADD", "s"] + Self.names(0..<60).map(String.init) + passing)
+        var (cursor, calls, found) = ("0", 0, Set<Substring>())
+        repeat {
+            let page = try redis.ask("SSCAN", "s", cursor, "COUNT", "900")
+                .split { " []".contains($0) }
+            cursor = String(page[0])
+            found.formUnion(page.dropFirst())
+            calls += 1
+            guard calls == 1 else { continue }
+            _ = try redis.ask(["SREM", "s"] + passing)
+            _ = try redis.ask(["SADD", "s", "m0"] + passing.prefix(regrown))
+        } while cursor != "0"
+        #expect(calls > 1)
+        #expect(found.isSuperset(of: Self.names(0..<60)))
+    }
+
     @Test(arguments: NodeShape.few)
     func `others are served between the steps of a command about many members`(
         _ shape: NodeShape

@@ -22,6 +22,8 @@ import Wire
     let head: Message.Command
     /// The command's words, packed, in memory of its own.
     let memory: UnsafeMutableRawPointer
+    /// Set if the words also carry records of other shards.
+    let lent: LentRecords?
     let asker: Int
     /// The id under which the command holds its lock. 0: it needs no lock, or its transaction holds
     /// one.
@@ -57,7 +59,10 @@ import Wire
         _ work: Work, nowMs: UInt64
     ) {
         sinceMs = nowMs
-        self.head = head
+        var whole = head
+        whole.context.step = .whole
+        self.head = whole
+        lent = head.context.step == .borrow ? unsafe LentRecords(RESPWords(packed: memory)) : nil
         unsafe self.memory = unsafe memory
         self.asker = asker
         self.hold = hold
@@ -66,7 +71,10 @@ import Wire
 
     deinit { unsafe memory.deallocate() }
 
-    var words: RESPWords { unsafe RESPWords(packed: memory) }
+    var words: RESPWords {
+        if let lent { return lent.command }
+        return unsafe RESPWords(packed: memory)
+    }
 }
 
 /// Runs long commands in slices.
@@ -84,6 +92,7 @@ extension Shard {
     /// and when they are changed or looked up in other collections.
     private static var stepMembers: Int { 1024 }
     private static var stepChanges: Int { 512 }
+    private static var stepMembersMin: Int { 16 }
     /// Once this much output is not counted yet, it moves to counted client memory.
     private static var uncountedBytesMax: Int { 256 * 1024 }
     /// How many long commands run concurrently, slice by slice. The others wait until one of these
@@ -115,6 +124,7 @@ extension Shard {
             }
             // A JSON string is decoded as a whole.
             return record.valueCount / 64 + 1
+        case .hscan, .sscan, .zscan: return effortOfScan(words, context)
         case .sort, .sortRO:
             let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
             guard let record = store.keyspace.get(key, at: turn.wallMs) else { return 1 }
@@ -146,20 +156,19 @@ extension Shard {
             }
         // Members processed per microsecond.
         let speed = facts.hasOneKey && !facts.flags.contains(.write) ? 32 : 4
-        var effort = 1
+        var effort = 0
         for place in facts.keys(words) {
-            let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
-            guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind.hasMembers
-            else { continue }
-            let members = unsafe Members(record.value)
+            guard let members = unsafe peekSource(words[place], context.table) else { continue }
+            // A reply or a result copies about 4 KiB per microsecond.
             let copyUs = facts.walksMembers ? members.bytes / 4096 : 0
             let isMany = draws || members.count / speed + copyUs > Self.longEffortUs
             let count = isMany && facts.hasOneKey ? reach(of: facts, words, in: members) : nil
-            effort += (count ?? members.count) / speed
-            if copyUs > 0 { effort += copyUs * (count ?? members.count) / max(1, members.count) }
+            let visited = count ?? members.count
+            effort += visited / speed + 1
+            if copyUs > 0 { effort += copyUs * visited / max(1, members.count) }
             if members.hasExpired(at: turn.wallMs) { effort += members.count }
         }
-        return effort
+        return max(1, effort)
     }
 
     private mutating func effortOfWalk(
@@ -294,8 +303,8 @@ extension Shard {
         let state = unsafe resp
         let (head, words) = unsafe (long.pointee.head, long.pointee.words)
         // Expired fields of a hash are removed first. None are removed while the command iterates
-        // over it.
-        if unsafe long.pointee.seen == 0, head.facts.hasOneKey,
+        // over it. HSCAN skips them itself.
+        if unsafe long.pointee.seen == 0, head.facts.hasOneKey, head.facts.command != .hscan,
             let record = unsafe hashWithExpired(
                 words[Int(head.facts.firstKey)], head.context.table),
             expireFields(of: record) == .more
@@ -337,13 +346,13 @@ extension Shard {
         case .members(var walk):
             if unsafe !walk.isChanging && hasChanged(long) { walk = MembersWalk() }
             (walk.isSliced, walk.limitsBytes) = (true, true)
-            let keys = head.facts.hasOneKey ? 1 : words.count
-            let isReading = head.facts.hasOneKey && !head.facts.flags.contains(.write)
-            walk.steps = isReading ? Self.stepMembers : max(1, Self.stepChanges / keys)
+            walk.steps = Self.membersPerStep(head.facts, wordCount: words.count, walk)
+            unsafe state.pointee.lent = long.pointee.lent
             unsafe swap(&state.pointee.members, &long.pointee.gathered)
             isDone = unsafe continueWalk(
                 &walk, head.facts, words, head.context, into: &long.pointee.out)
             unsafe swap(&state.pointee.members, &long.pointee.gathered)
+            unsafe state.pointee.lent = nil
             unsafe long.pointee.work = .members(walk)
             if !isDone, !walk.isChanging, unsafe !countGathered(long) { isDone = true }
         case .keys(var walk):
@@ -390,6 +399,21 @@ extension Shard {
         unsafe state.pointee.sendsOwnEvents = false
         unsafe state.pointee.revealedWrite = revealedBefore
         return isDone
+    }
+
+    /// Each step looks up all keys again. So a step of a union visits at least as many members as
+    /// there are keys. Otherwise a union of many keys would take quadratic time.
+    private static func membersPerStep(
+        _ facts: CommandFacts, wordCount: Int, _ walk: MembersWalk
+    ) -> Int {
+        if facts.hasOneKey { return facts.flags.contains(.write) ? stepChanges : stepMembers }
+        switch facts.command {
+        case .sunion, .sunionstore, .zunion, .zunionstore: break
+        default:
+            // An intersection or a difference may look up each member in every collection.
+            if !walk.isGathered { return max(stepMembersMin, stepChanges / wordCount) }
+        }
+        return max(stepChanges / 2, wordCount)
     }
 
     /// Whether a key of the command has changed since its last step: it has expired or was evicted.

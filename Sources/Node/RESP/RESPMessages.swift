@@ -141,6 +141,9 @@ extension Shard {
         if head.context.step == .whole, isLong(head.facts, words, head.context) {
             return beginLong(head, words, from: shard)
         }
+        if head.context.step == .borrow, isLongWithLent(head.facts, words, head.context) {
+            return beginLong(head, words, from: shard)
+        }
         let state = unsafe resp
         let start = unsafe state.pointee.out.count
         let revealedBefore = unsafe state.pointee.revealedWrite

@@ -13,9 +13,8 @@ import Wire
     var text = ByteRoom()
     /// A buffer to build a collection in, before it is stored or sent as a reply.
     var members = MemberBuffer()
-    /// Copies of other shards' records that the current command reads. `words` holds the encoded
-    /// records, and `places` maps each key to the index of its record.
-    var lent: (words: RESPWords, places: [[UInt8]: Int])? = nil
+    /// Copies of other shards' records that the current command reads.
+    var lent: LentRecords? = nil
     /// Clients that wait for elements of this shard's keys.
     var waiting = WaitingClients()
     /// Blocked commands of this shard's clients that wait on several shards, by reply ticket; and

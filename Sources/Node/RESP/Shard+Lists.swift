@@ -133,7 +133,7 @@ extension Shard {
         let taken = Int(min(wanted ?? 1, Int64(list.count)))
         let before = out.count
         if wanted != nil { out.array(taken) }
-        unsafe take(
+        unsafe popIntoReply(
             taken, from: list, words[1], fromFront: fromFront, context, replyStart: before,
             into: &out)
     }

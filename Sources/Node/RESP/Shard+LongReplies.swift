@@ -87,8 +87,7 @@ extension Shard {
         }
         guard let elements else {
             callForRoom()
-            out.rewind(to: start)
-            out.error(Self.outOfRoom)
+            out.replace(from: start, withError: Self.outOfRoom)
             return false
         }
         out.insert(elements, 0..<elements.count)
@@ -149,33 +148,34 @@ extension Shard {
     ) -> Bool {
         guard out.count &- movedCount > ShardSettings.copiedBytesMax else { return true }
         guard moveToClientMemory(&out, from: movedCount) else {
-            out.rewind(to: start)
-            out.error(Self.outOfRoom)
+            out.replace(from: start, withError: Self.outOfRoom)
             return false
         }
         movedCount = out.count
         return true
     }
 
-    /// Asked before a command copies several members in one step. One value of `--max-value` is always
-    /// allowed. False: client memory is full, and the reply that began at `start` is now an error.
-    mutating func hasRoomToCopy(_ bytes: Int, into out: inout RESPWriter, from start: Int) -> Bool {
+    /// Checks client memory before a command copies several members at once. One value of
+    /// `--max-value` is always allowed. False: the reply that began at `start` is now an error.
+    mutating func ensureRoomToCopy(_ bytes: Int, into out: inout RESPWriter, from start: Int)
+        -> Bool
+    {
         guard bytes > settings.valueBytesMax + ShardSettings.copiedBytesMax else { return true }
         dropUnusedTexts(for: bytes)
         if unsafe state.pointee.clientMemory.hasRoom(bytes) { return true }
         callForRoom()
-        out.rewind(to: start)
-        out.error(Self.outOfRoom)
+        out.replace(from: start, withError: Self.outOfRoom)
         return false
     }
 
-    mutating func hasRoomToCopy(
+    /// The same check for the names of the members in `ranks`.
+    mutating func ensureRoomToCopy(
         _ ranks: Range<Int>, of members: Members, into out: inout RESPWriter
     ) -> Bool {
         guard ranks.count > 1, members.bytes > settings.valueBytesMax else { return true }
         var bytes = 0
         members.each(ranks) { bytes += unsafe $0.name.count }
-        return hasRoomToCopy(bytes, into: &out, from: out.count)
+        return ensureRoomToCopy(bytes, into: &out, from: out.count)
     }
 
     /// Moves a long reply to counted client memory. If that is full, the reply is dropped, unless
@@ -189,8 +189,8 @@ extension Shard {
             default: writes
             }
         if moveToClientMemory(&out, from: start, isNeeded: takesOut) { return }
-        out.rewind(to: start)
-        out.error(writes || facts.command.mayWriteByScript ? Self.replyDropped : Self.outOfRoom)
+        let mayHaveWritten = writes || facts.command.mayWriteByScript
+        out.replace(from: start, withError: mayHaveWritten ? Self.replyDropped : Self.outOfRoom)
     }
 
     /// The values that the output refers to, from position `start` on.

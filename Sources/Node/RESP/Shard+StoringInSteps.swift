@@ -107,8 +107,7 @@ extension Shard {
             return isLast ? .done : .more
         }
         guard unsafe canContinue(key, context, into: &out) else { return .refused }
-        let size = max(1, members.bytes / max(1, members.count))
-        walk.steps = max(1, min(walk.steps, Self.partBytes / size))
+        walk.limitSteps(all, of: members, toBytes: Self.partBytes)
         let (part, isLast) = walk.next(all)
         var bytes = 0
         members.each(part) { member in

@@ -70,8 +70,7 @@ extension Shard {
                 } else if record.valueCount <= Message.inlineBytesMax {
                     unsafe out.bulk(text(record))
                 } else if !longValue(record, context, into: &out) {
-                    out.rewind(to: start)
-                    return out.error(Self.outOfRoom)
+                    return out.replace(from: start, withError: Self.outOfRoom)
                 }
             }
         }

@@ -268,6 +268,12 @@ public struct RESPWriter: ~Copyable {
         moveTail(from: before, to: start)
     }
 
+    /// Drops the reply that began at offset `start`, and writes an error instead.
+    public mutating func replace(from start: Int, withError text: StaticString) {
+        rewind(to: start)
+        error(text)
+    }
+
     /// Moves the last few bytes, from offset `before` on, to offset `start`.
     private mutating func moveTail(from before: Int, to start: Int) {
         let size = count - before

@@ -6,7 +6,8 @@ import Wire
 /// are unchanged.
 struct MembersWalk {
     /// A step ends once its members have this many bytes.
-    private static let stepBytesMax = 256 * 1024
+    static let stepBytesMax = 256 * 1024
+    /// A step that counts bytes visits at most this many members, because `each` cannot stop early.
     private static let measuredMembersMax = 1024
 
     /// How many members the command may still visit before the next pause.
@@ -48,6 +49,7 @@ struct MembersWalk {
             return isLast
         }
         steps = min(steps, Self.measuredMembersMax)
+        // Look ahead on a copy of the walk, then advance only past the members that fit.
         var ahead = self
         var (count, bytes) = (0, 0)
         members.each(ahead.next(ranks, isReversed: isReversed).part, isReversed: isReversed) {
@@ -58,6 +60,19 @@ struct MembersWalk {
         }
         if bytes >= Self.stepBytesMax { steps = count }
         return next(ranks, isReversed: isReversed).isLast
+    }
+
+    /// Lowers `steps`, so that the next part of the range ends with the member that reaches
+    /// `bytesMax`.
+    mutating func limitSteps(_ ranks: Range<Int>, of members: Members, toBytes bytesMax: Int) {
+        var ahead = self
+        var (count, bytes) = (0, 0)
+        members.each(ahead.next(ranks).part) {
+            guard bytes < bytesMax else { return }
+            count += 1
+            bytes += unsafe $0.name.count + $0.value.count
+        }
+        steps = max(1, count)
     }
 
     /// The next part of a range of ranks, and whether it is the last.
@@ -76,10 +91,16 @@ struct MembersWalk {
     /// Passes the next members of several collections to `body`, one collection after another, with
     /// the collection's index. True: these were the last.
     mutating func next(of sources: [Members], _ body: (Int, Member) -> Void) -> Bool {
+        var bytes = 0
         while source < sources.count {
+            if limitsBytes, bytes >= Self.stepBytesMax { return false }
             let number = source
             let members = sources[number]
-            guard next(0..<members.count, of: members, { body(number, $0) }) else { return false }
+            let isLast = next(0..<members.count, of: members) { member in
+                bytes += unsafe member.name.count
+                body(number, member)
+            }
+            guard isLast else { return false }
             source += 1
         }
         source = 0
@@ -97,9 +118,8 @@ extension Shard {
         walk.limitsBytes = !facts.flags.contains(.write)
         let start = out.count
         var movedCount = start
-        while !continueWalk(&walk, facts, words, context, into: &out), walk.limitsBytes,
-            countReply(&out, from: start, &movedCount)
-        {
+        while !continueWalk(&walk, facts, words, context, into: &out) {
+            guard walk.limitsBytes, countReply(&out, from: start, &movedCount) else { return }
             walk.steps = .max
         }
     }

@@ -10,10 +10,9 @@ extension Shard {
         _ key: UnsafeRawBufferPointer, _ kind: ValueKind, _ context: RESPContext,
         into out: inout RESPWriter
     ) -> Members? {
-        guard let lent = unsafe resp.pointee.lent, let place = unsafe lent.places[Array(key)] else {
+        guard let block = unsafe resp.pointee.lent?.block(of: key) else {
             return unsafe lookMembers(key, kind, context, into: &out)
         }
-        let block = unsafe lent.words[place]
         guard block.count > 0 else { return Members(none: kind) }
         let (value, _) = unsafe RecordBlock.read(block)
         guard value.kind == kind else {
@@ -45,7 +44,8 @@ extension Shard {
         var all: [Members] = []
         all.reserveCapacity(keys.count)
         for place in keys {
-            if kind == .sortedSet, unsafe holdsSet(words[place], context) {
+            // A set counts as a sorted set whose scores are all 1.
+            if kind == .sortedSet, unsafe peekSource(words[place], context.table)?.kind == .set {
                 guard let one = unsafe lookSource(words[place], .set, context, into: &out)
                 else { return nil }
                 all.append(one)
@@ -58,17 +58,18 @@ extension Shard {
         return all
     }
 
-    /// A set counts as a sorted set whose scores are all 1.
-    private mutating func holdsSet(_ key: UnsafeRawBufferPointer, _ context: RESPContext) -> Bool {
-        if let lent = unsafe resp.pointee.lent, let place = unsafe lent.places[Array(key)] {
-            let block = unsafe lent.words[place]
-            guard block.count > 0 else { return false }
+    /// A source collection of any kind, without a check of the client's access. nil: the key holds
+    /// none.
+    mutating func peekSource(_ key: UnsafeRawBufferPointer, _ table: TableNumber) -> Members? {
+        if let block = unsafe resp.pointee.lent?.block(of: key) {
+            guard block.count > 0 else { return nil }
             let (value, _) = unsafe RecordBlock.read(block)
-            return value.kind == .set
+            return value.kind.hasMembers ? unsafe Members(value.bytes) : nil
         }
-        let record = unsafe store.keyspace.get(
-            Key(context.table, key, store.keyspace.hashing), at: turn.wallMs)
-        return record?.kind == .set
+        let key = unsafe Key(table, key, store.keyspace.hashing)
+        guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind.hasMembers
+        else { return nil }
+        return unsafe Members(record.value)
     }
 
     /// Stores the result from `resp.members` and replies with its member count. An empty result
@@ -272,6 +273,10 @@ extension Shard {
 
     private enum Aggregate { case sum, min, max }
 
+    /// Sources beyond `repeatedBytesFree` may be named `repeatsMax` times on average.
+    private static var repeatsMax: Int { 4 }
+    private static var repeatedBytesFree: Int { 32 << 20 }
+
     /// How many keys a command names; nil when the error has been written.
     private mutating func inputKeys(
         _ words: RESPWords, at place: Int, _ command: RESPCommand, into out: inout RESPWriter
@@ -306,6 +311,10 @@ extension Shard {
             let sources = walk.isGathered
                 ? [] : self.sources(words, places, .sortedSet, context, into: &out)
         else { return true }
+        if !walk.hasBegun, !isDifference, repeatsTooMuch(words, keys, sources) {
+            out.error("ERR a large key may be named at most 4 times: use WEIGHTS instead")
+            return true
+        }
         var weights = [Double](repeating: 1, count: count)
         var aggregate = Aggregate.sum
         var withScores = false
@@ -365,6 +374,17 @@ extension Shard {
         }
         let result = unsafe resp.pointee.members.members
         return writeMembers(&walk, result, 0..<result.count, false, withScores, into: &out)
+    }
+
+    /// Whether the command names large collections so often that a short request would keep its
+    /// keys locked for minutes.
+    private func repeatsTooMuch(_ words: RESPWords, _ keys: Range<Int>, _ sources: [Members])
+        -> Bool
+    {
+        let all = sources.reduce(0) { $0 + $1.bytes }
+        guard all > Self.repeatedBytesFree else { return false }
+        let once = distinctKeys(words, keys).reduce(0) { $0 + sources[$1 - keys.lowerBound].bytes }
+        return all > Self.repeatsMax * once
     }
 
     /// Collects the members of the first source that are in no other source.

@@ -41,7 +41,7 @@ extension Shard {
             if let refusal = unsafe firstError(transaction) {
                 return unsafe answered(transaction, number, refusal)
             }
-            // The layout: the command's word count, the command, and then the lent records.
+            // `LentRecords` reads this layout.
             var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
             for place in 0..<words.count { unsafe all.append(Array(words[place])) }
             for part in unsafe transaction.pointee.parts {
@@ -66,6 +66,7 @@ extension Shard {
     /// Replies with the record of each key as a block, or with null for a missing key.
     mutating func lend(_ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter) {
         let start = out.count
+        var bytes = 0
         out.array(words.count - 1)
         for place in 1..<words.count {
             let before = out.count
@@ -74,7 +75,10 @@ extension Shard {
                 // Drop the earlier output, so that the reply is only the error.
                 return out.remove(from: start, to: before)
             case .missing: out.null()
-            case .record(let record): writeBlock(record, into: &out)
+            case .record(let record):
+                bytes += unsafe record.written.count
+                guard ensureRoomToCopy(bytes, into: &out, from: start) else { return }
+                writeBlock(record, into: &out)
             }
         }
     }
@@ -84,18 +88,25 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
     ) {
-        let count = unsafe Int(RESPNumber.integer(words[1]) ?? 0)
         let resp = unsafe resp
-        let lent = words.dropFirst(1 + count)
-        var places: [[UInt8]: Int] = [:]
-        for place in stride(from: 1, to: lent.count, by: 2) {
-            unsafe places[Array(lent[place])] = place + 1
-        }
-        unsafe resp.pointee.lent = (lent, places)
+        let lent = LentRecords(words)
+        unsafe resp.pointee.lent = lent
         var whole = context
         whole.step = .whole
-        executeWhole(facts, words.part(3..<(2 + count)), whole, into: &out)
+        executeWhole(facts, lent.command, whole, into: &out)
         unsafe resp.pointee.lent = nil
+    }
+
+    /// Whether a command with lent records must run in slices.
+    mutating func isLongWithLent(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
+    ) -> Bool {
+        guard facts.walksMembers else { return false }
+        let resp = unsafe resp
+        let lent = LentRecords(words)
+        unsafe resp.pointee.lent = lent
+        defer { unsafe resp.pointee.lent = nil }
+        return isLong(facts, lent.command, context)
     }
 
     // MARK: One key after another

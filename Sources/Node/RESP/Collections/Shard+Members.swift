@@ -93,6 +93,17 @@ extension Shard {
     private static let scanWorkMax = 4 << 20
     /// MATCH fails after this much work in one call.
     private static let matchWorkMax = 20 << 20
+    /// The work to visit one member, apart from its bytes.
+    private static let workPerMember = 128
+
+    /// The work to compare one byte of a name. It grows with the pattern's length.
+    private static func matchWork(patternBytes: Int) -> Int { 8 + patternBytes / 16 }
+
+    @safe private struct ScanOptions {
+        var pattern: UnsafeRawBufferPointer?
+        var count: Int64 = 10
+        var hasValues: Bool
+    }
 
     /// HSCAN, SSCAN and ZSCAN.
     mutating func scanMembers(
@@ -101,75 +112,108 @@ extension Shard {
         guard let cursor = unsafe Self.cursor(words[2]) else {
             return out.error("ERR invalid cursor")
         }
-        var pattern: UnsafeRawBufferPointer? = nil
-        var wanted: Int64 = 10
-        var hasValues = kind != .set
         guard let members = unsafe lookMembers(words[1], kind, context, into: &out) else { return }
-        // Redis looks up the key first, and checks the options only if the key exists.
-        if !members.isEmpty {
-            var place = 3
-            while place < words.count {
-                if unsafe words[place].isOption("novalues") {
-                    guard kind == .hash else {
-                        return out.error("ERR NOVALUES option can only be used in HSCAN")
-                    }
-                    hasValues = false
-                    place += 1
-                    continue
-                }
-                defer { place += 2 }
-                guard place + 1 < words.count else { return out.error(Self.syntaxError) }
-                let value = unsafe words[place + 1]
-                if unsafe words[place].isOption("count") {
-                    guard let number = unsafe integer(value, into: &out) else { return }
-                    guard number >= 1 else { return out.error(Self.syntaxError) }
-                    wanted = number
-                } else if unsafe words[place].isOption("match") {
-                    guard value.count <= Key.bytesMax else { return out.error(Self.longPattern) }
-                    // A lone `*` must also match the empty name. The glob matcher would not match
-                    // it, just as in Redis.
-                    let isAll = unsafe value.count == 1 && value[0] == UInt8(ascii: "*")
-                    unsafe pattern = isAll ? nil : value
-                } else {
-                    return out.error(Self.syntaxError)
-                }
-            }
-        }
         let start = out.count
+        // Redis looks up the key first, and checks the options only if the key exists.
+        if members.isEmpty { return out.insertScanHead(cursor: 0, 0, at: start) }
+        guard var options = scanOptions(words, kind, into: &out) else { return }
         var found = 0
         let nowMs = turn.wallMs
-        let workPerByte = unsafe pattern.map { 8 + $0.count / 16 } ?? 1
+        let workPerByte = unsafe options.pattern.map { Self.matchWork(patternBytes: $0.count) } ?? 1
         var (next, work, written, movedCount) = (cursor, 0, 0, start)
         var hasFailed = false
         // The cursor can only stop between pages, and one page may refer to 200 long members.
         repeat {
             next = members.scan(next, count: 1) { member in
-                wanted -= 1
-                work += unsafe 128 + member.name.count * workPerByte
+                options.count -= 1
+                work += unsafe Self.workPerMember + member.name.count * workPerByte
                 if hasFailed || member.isExpired(at: nowMs) { return }
-                if let pattern = unsafe pattern {
-                    if unsafe member.name.count > Self.matchedBytesMax || work > Self.matchWorkMax {
-                        out.rewind(to: start)
-                        out.error(
-                            "ERR the members are too long for MATCH, at most 64 KiB: scan without it"
-                        )
+                if let pattern = unsafe options.pattern {
+                    if let refusal = Self.refusalToMatch(member, work: work) {
+                        out.replace(from: start, withError: refusal)
                         hasFailed = true
                         return
                     }
                     guard unsafe Glob.matches(pattern, member.name) else { return }
                 }
                 unsafe out.bulk(member.name)
-                if hasValues, kind == .hash { unsafe out.bulk(member.value) }
-                if hasValues, kind == .sortedSet {
+                if options.hasValues, kind == .hash { unsafe out.bulk(member.value) }
+                if options.hasValues, kind == .sortedSet {
                     unsafe RESPNumber.text(member.score) { unsafe out.bulk($0) }
                 }
-                found += hasValues ? 2 : 1
+                found += options.hasValues ? 2 : 1
                 written += unsafe member.value.count
                 hasFailed = !countReply(&out, from: start, &movedCount)
             }
-        } while next != 0 && wanted > 0 && work + written < Self.scanWorkMax && !hasFailed
+        } while next != 0 && options.count > 0 && work + written < Self.scanWorkMax && !hasFailed
         if hasFailed { return }
         out.insertScanHead(cursor: next, found, at: start)
+    }
+
+    /// Estimates how many microseconds one call of a scan takes.
+    mutating func effortOfScan(_ words: RESPWords, _ context: RESPContext) -> Int {
+        guard let members = unsafe peekSource(words[1], context.table) else { return 1 }
+        var (wanted, workPerByte) = (Int64(0), 1)
+        // A pattern may look like an option, so the most costly reading counts.
+        for place in 3..<max(3, words.count - 1) {
+            let value = unsafe words[place + 1]
+            if unsafe words[place].isOption("count") {
+                wanted = unsafe max(wanted, RESPNumber.integer(value) ?? 0)
+            } else if unsafe words[place].isOption("match") {
+                workPerByte = max(workPerByte, Self.matchWork(patternBytes: value.count))
+            }
+        }
+        // A call visits at least one page.
+        let visited = min(members.count, max(Int(wanted), MemberBuffer.flatCountMax))
+        let bytes = members.bytes / max(1, members.count)
+        return min(visited * (Self.workPerMember + bytes * workPerByte), Self.matchWorkMax) / 1000
+    }
+
+    private static func refusalToMatch(_ member: Member, work: Int) -> StaticString? {
+        if unsafe member.name.count > matchedBytesMax {
+            return "ERR a member is too long for MATCH, at most 64 KiB: scan without it"
+        }
+        guard work > matchWorkMax else { return nil }
+        return "ERR MATCH would take too long: use a shorter pattern, or scan without it"
+    }
+
+    /// nil: the error has been written.
+    private mutating func scanOptions(
+        _ words: RESPWords, _ kind: ValueKind, into out: inout RESPWriter
+    ) -> ScanOptions? {
+        func refuse(_ text: StaticString, _ out: inout RESPWriter) -> ScanOptions? {
+            out.error(text)
+            return nil
+        }
+        var options = unsafe ScanOptions(hasValues: kind != .set)
+        var place = 3
+        while place < words.count {
+            if unsafe words[place].isOption("novalues") {
+                guard kind == .hash else {
+                    return refuse("ERR NOVALUES option can only be used in HSCAN", &out)
+                }
+                options.hasValues = false
+                place += 1
+                continue
+            }
+            guard place + 1 < words.count else { return refuse(Self.syntaxError, &out) }
+            let value = unsafe words[place + 1]
+            if unsafe words[place].isOption("count") {
+                guard let count = unsafe integer(value, into: &out) else { return nil }
+                guard count >= 1 else { return refuse(Self.syntaxError, &out) }
+                options.count = count
+            } else if unsafe words[place].isOption("match") {
+                guard value.count <= Key.bytesMax else { return refuse(Self.longPattern, &out) }
+                // A lone `*` must also match the empty name. The glob matcher would not match it,
+                // just as in Redis.
+                let isAll = unsafe value.count == 1 && value[0] == UInt8(ascii: "*")
+                unsafe options.pattern = isAll ? nil : value
+            } else {
+                return refuse(Self.syntaxError, &out)
+            }
+            place += 2
+        }
+        return options
     }
 
     private static func cursor(_ word: UnsafeRawBufferPointer) -> UInt64? {

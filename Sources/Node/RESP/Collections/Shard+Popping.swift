@@ -75,7 +75,7 @@ extension Shard {
             let before = out.count
             out.array(2)
             unsafe out.bulk(words[place])
-            return unsafe take(
+            return unsafe popIntoReply(
                 1, from: list, words[place], fromFront: command == .blpop, context,
                 replyStart: before, into: &out)
         }
@@ -95,7 +95,7 @@ extension Shard {
             out.array(2)
             unsafe out.bulk(words[place])
             out.array(count)
-            return unsafe take(
+            return unsafe popIntoReply(
                 count, from: list, words[place], fromFront: !asked.isSecond, context,
                 replyStart: before, into: &out)
         }
@@ -104,7 +104,7 @@ extension Shard {
 
     /// Writes elements to the reply and removes them from the list. If that fails, the error
     /// replaces the whole reply.
-    mutating func take(
+    mutating func popIntoReply(
         _ count: Int, from list: ListForm, _ key: UnsafeRawBufferPointer, fromFront: Bool,
         _ context: RESPContext, replyStart: Int, into out: inout RESPWriter
     ) {
@@ -114,7 +114,7 @@ extension Shard {
             for _ in 0..<count {
                 end = unsafe fromFront ? list.element(at: end).1 : list.place(before: end)
             }
-            guard hasRoomToCopy(abs(end - place), into: &out, from: replyStart) else { return }
+            guard ensureRoomToCopy(abs(end - place), into: &out, from: replyStart) else { return }
         }
         for _ in 0..<count {
             if fromFront {

@@ -75,7 +75,7 @@ extension Shard {
             bytes += unsafe MemberEdits.bytesMax(name: members.member(at: rank).name.count)
         }
         let before = out.count
-        guard hasRoomToCopy(bytes, into: &out, from: before) else { return }
+        guard ensureRoomToCopy(bytes, into: &out, from: before) else { return }
         if wanted != nil { out.set(count) }
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
         for rank in ranks {

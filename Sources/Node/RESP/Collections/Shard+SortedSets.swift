@@ -257,6 +257,11 @@ extension Shard {
         }
         // The collection may have expired since the last step.
         let ranks = walk.removed.clamped(to: 0..<members.count)
+        if walk.isSliced {
+            walk.limitSteps(ranks, of: members, toBytes: MembersWalk.stepBytesMax)
+        } else if ranks.count < members.count, !ensureRoomToCopy(ranks, of: members, into: &out) {
+            return true
+        }
         let count = min(ranks.count, walk.steps)
         let isLast = count == ranks.count
         if count > 0 {
@@ -457,7 +462,7 @@ extension Shard {
         let count = Int(min(wanted, Int64(members.count)))
         guard count > 0 else { return out.array(0) }
         let ranks = isMax ? (members.count - count)..<members.count : 0..<count
-        guard hasRoomToCopy(ranks, of: members, into: &out) else { return }
+        guard ensureRoomToCopy(ranks, of: members, into: &out) else { return }
         let before = out.count
         let isPair = words.count == 3 && out.version == 3
         out.array(count * (isPair ? 1 : 2))
@@ -485,7 +490,7 @@ extension Shard {
             let count = Int(min(asked.count, Int64(members.count)))
             let isMax = asked.isSecond
             let ranks = isMax ? (members.count - count)..<members.count : 0..<count
-            guard hasRoomToCopy(ranks, of: members, into: &out) else { return }
+            guard ensureRoomToCopy(ranks, of: members, into: &out) else { return }
             let before = out.count
             out.array(2)
             unsafe out.bulk(words[place])

@@ -28,8 +28,7 @@ extension Shard {
         _ key: UnsafeRawBufferPointer, _ context: RESPContext, isThere: inout Bool,
         into out: inout RESPWriter
     ) -> UnsafeRawBufferPointer? {
-        if let lent = unsafe resp.pointee.lent, let place = unsafe lent.places[Array(key)] {
-            let block = unsafe lent.words[place]
+        if let block = unsafe resp.pointee.lent?.block(of: key) {
             isThere = block.count > 0
             guard isThere else { return unsafe block }
             let (value, _) = unsafe RecordBlock.read(block)

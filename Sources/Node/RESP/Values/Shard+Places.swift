@@ -199,7 +199,7 @@ extension Shard {
             found.removeLast(found.count - search.count)
         }
         let bytes = found.reduce(0) { unsafe $0 + $1.name.count }
-        guard hasRoomToCopy(bytes, into: &out, from: out.count) else { return }
+        guard ensureRoomToCopy(bytes, into: &out, from: out.count) else { return }
         guard let target = search.target else {
             return write(found, search, into: &out)
         }

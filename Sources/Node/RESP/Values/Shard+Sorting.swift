@@ -50,8 +50,7 @@ extension Shard {
     private mutating func elements(
         of key: UnsafeRawBufferPointer, _ context: RESPContext, into out: inout RESPWriter
     ) -> (elements: [[UInt8]], kind: ValueKind)? {
-        if let lent = unsafe resp.pointee.lent, let place = unsafe lent.places[Array(key)] {
-            let block = unsafe lent.words[place]
+        if let block = unsafe resp.pointee.lent?.block(of: key) {
             guard block.count > 0 else { return ([], .list) }
             let (value, _) = unsafe RecordBlock.read(block)
             return unsafe sortable(value.kind, value.bytes, into: &out)
@@ -180,8 +179,7 @@ extension Shard {
         if pattern.isElement { return (element, ()) }
         guard let key = pattern.key(for: element) else { return (nil, ()) }
         return unsafe key.withUnsafeBytes { key in
-            if let lent = unsafe resp.pointee.lent, let place = unsafe lent.places[Array(key)] {
-                let block = unsafe lent.words[place]
+            if let block = unsafe resp.pointee.lent?.block(of: key) {
                 guard block.count > 0 else { return (nil, ()) }
                 let (value, _) = unsafe RecordBlock.read(block)
                 return unsafe (patternValue(pattern, value.kind, value.bytes), ())
@@ -494,7 +492,8 @@ struct SortOrder {
         return order == 0 ? one.count < other.count : order < 0
     }
 
-    /// Redis compares texts with `strcoll` unless it stores the result, and that stops at a zero byte.
+    /// The text before its first zero byte. Without STORE, Redis compares with `strcoll`, which
+    /// stops there.
     static func beforeZero(_ text: [UInt8]) -> [UInt8] {
         text.firstIndex(of: 0).map { Array(text[..<$0]) } ?? text
     }

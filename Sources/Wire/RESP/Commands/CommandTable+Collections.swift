@@ -70,7 +70,7 @@ extension CommandTable {
             "Fields of a hash, chosen by chance.",
             "O(N) for N fields answered"),
         CommandRow(
-            .hscan, -3, [.readonly], .one, .hash, "2.8.0",
+            .hscan, -3, [.readonly, .walks], .one, .hash, "2.8.0",
             "key cursor [MATCH pattern] [COUNT count] [NOVALUES]",
             "Some fields of a hash and where to go on.",
             "O(1) for each call"),
@@ -156,7 +156,7 @@ extension CommandTable {
             "source destination member",
             "Moves a member from one set to another."),
         CommandRow(
-            .sscan, -3, [.readonly], .one, .set, "2.8.0",
+            .sscan, -3, [.readonly, .walks], .one, .set, "2.8.0",
             "key cursor [MATCH pattern] [COUNT count]",
             "Some members of a set and where to go on.",
             "O(1) for each call"),
@@ -302,7 +302,7 @@ extension CommandTable {
             "Members of a sorted set, chosen by chance.",
             "O(N) for N members answered"),
         CommandRow(
-            .zscan, -3, [.readonly], .one, .sortedSet, "2.8.0",
+            .zscan, -3, [.readonly, .walks], .one, .sortedSet, "2.8.0",
             "key cursor [MATCH pattern] [COUNT count]",
             "Some members of a sorted set and where to go on.",
             "O(1) for each call"),
