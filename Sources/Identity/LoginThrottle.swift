@@ -64,7 +64,8 @@ public struct LoginThrottle: ~Copyable {
     /// Evicting a known pair takes this many successful logins, and each costs a hash.
     private static let knownPerBucket = 8
 
-    /// Tables of `capacity` entries of 16 bytes, one of them larger; `seed` is random.
+    /// `capacity` sets the size of the tables, whose entries have 16 bytes each. `seed` must be
+    /// random, so that an attacker cannot choose names that collide.
     public init(_ policy: Policy = .standard, capacity: Int = 8192, seed: SipKey) {
         self.seed = seed
         pairShape = policy.userFromAddress.shape

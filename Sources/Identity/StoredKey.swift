@@ -51,7 +51,8 @@ public struct StoredKey: Equatable, Sendable {
         self.createdAtMs = createdAtMs
     }
 
-    /// Whether the topics grant access to tables. Only the admin can create such keys.
+    /// The topics of an admin's key open tables with the rule `granted`. The topics of any other
+    /// key only restrict what its user may do.
     public var opensTopics: Bool { user == .admin }
 
     public func isInForce(atMs nowMs: UInt64) -> Bool { expiresAtMs == 0 || nowMs < expiresAtMs }

@@ -60,21 +60,21 @@
         self.free = free
     }
 
-    public func canTake(isFirst: Bool) -> Bool {
-        used < (isFirst ? capacity : capacity - capacity / Self.reservedShare)
+    public func canTake(mayUseReserve: Bool) -> Bool {
+        used < (mayUseReserve ? capacity : capacity - capacity / Self.reservedShare)
     }
 
     /// Allocates a block and returns its number. Returns nil at the limit; the connection must then
     /// wait and retry.
-    public mutating func take(isFirst: Bool) -> UInt32? {
-        guard canTake(isFirst: isFirst) else { return nil }
+    public mutating func take(mayUseReserve: Bool) -> UInt32? {
+        guard canTake(mayUseReserve: mayUseReserve) else { return nil }
         used += 1
         if let block = free.take() { return block }
         untouched += 1
         return UInt32(untouched - 1)
     }
 
-    public var isExhausted: Bool { !canTake(isFirst: false) }
+    public var isExhausted: Bool { !canTake(mayUseReserve: false) }
 
     public var hasHalfItsReserve: Bool { used < capacity - capacity / Self.reservedShare / 2 }
 

@@ -11,10 +11,10 @@ import Testing
     @Test func `the last quarter is for those who hold nothing yet`() throws {
         var pool = try pool()
         var taken = 0
-        while pool.take(isFirst: false) != nil { taken += 1 }
+        while pool.take(mayUseReserve: false) != nil { taken += 1 }
         let isExhausted = pool.isExhausted
         #expect(taken == 48 && isExhausted)
-        while pool.take(isFirst: true) != nil { taken += 1 }
+        while pool.take(mayUseReserve: true) != nil { taken += 1 }
         let used = pool.used
         #expect(taken == capacity && used == capacity)
     }
@@ -22,7 +22,7 @@ import Testing
     @Test func `no block is handed out twice, and each has its own memory`() throws {
         var pool = try pool()
         var taken: Set<UInt32> = []
-        while let block = pool.take(isFirst: true) {
+        while let block = pool.take(mayUseReserve: true) {
             #expect(taken.insert(block).inserted)
             let bytes = pool.bytes(of: block)
             bytes[0] = UInt8(block)
@@ -37,14 +37,14 @@ import Testing
 
     @Test func `what was given back last is warm and is taken first`() throws {
         var pool = try pool()
-        let first = pool.take(isFirst: true)
-        let second = pool.take(isFirst: true)
+        let first = pool.take(mayUseReserve: true)
+        let second = pool.take(mayUseReserve: true)
         pool.give(first!)
-        let third = pool.take(isFirst: true)
+        let third = pool.take(mayUseReserve: true)
         #expect(third == first)
         pool.give(first!)
         pool.give(second!)
-        let fourth = pool.take(isFirst: true)
+        let fourth = pool.take(mayUseReserve: true)
         let used = pool.used
         #expect(fourth == second && used == 1)
     }
@@ -54,7 +54,7 @@ import Testing
     {
         var pool = try pool()
         var taken: [UInt32] = []
-        while let block = pool.take(isFirst: true) {
+        while let block = pool.take(mayUseReserve: true) {
             pool.bytes(of: block)[100] = 1
             taken.append(block)
         }
@@ -74,7 +74,7 @@ import Testing
         // One that is taken again and given back has its memory again.
         var again: [UInt32] = []
         for _ in 0..<20 {
-            guard let block = pool.take(isFirst: true) else { break }
+            guard let block = pool.take(mayUseReserve: true) else { break }
             pool.bytes(of: block)[100] = 2
             again.append(block)
         }
@@ -89,10 +89,10 @@ import Testing
     @Test func `exhausted ends as soon as blocks come back`() throws {
         var pool = try pool()
         var taken: [UInt32] = []
-        while let block = pool.take(isFirst: true) { taken.append(block) }
+        while let block = pool.take(mayUseReserve: true) { taken.append(block) }
         for block in taken.prefix(17) { pool.give(block) }
         let isExhausted = pool.isExhausted
-        let canTake = pool.canTake(isFirst: false)
+        let canTake = pool.canTake(mayUseReserve: false)
         #expect(!isExhausted && canTake)
     }
 }

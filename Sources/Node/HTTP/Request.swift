@@ -6,7 +6,7 @@ import Wire
 @safe struct Request: ~Copyable {
     /// Where the parser stored the head. It is large, so it is never copied.
     private let head: UnsafePointer<HTTPRequestHead>
-    /// The ranges of the head count from here.
+    /// The request as it arrived. The head's ranges are offsets into these bytes.
     let bytes: UnsafeRawBufferPointer
     let body: UnsafeRawBufferPointer
 

@@ -180,9 +180,9 @@ import Wire
         if roomIsWanted { wake(by: transport.stalledCheckMs) }
         if !transport.room.texts.isEmpty { wake(by: transport.room.texts.dueMs) }
         wake(by: transport.corkDueMs)
-        if let due = store.keyspace.nextTendMs { wake(by: turn.monotonicMs(of: due)) }
+        if let due = store.keyspace.nextTendMs { wake(by: turn.wakeMs(forWallMs: due)) }
         if store.keyspace.hasExpiringFields {
-            wake(by: turn.monotonicMs(of: store.keyspace.nextFieldEndMs))
+            wake(by: turn.wakeMs(forWallMs: store.keyspace.nextFieldEndMs))
         }
         wake(by: transport.acceptRetryMs)
         if !streams.publisher.late.isEmpty {

@@ -23,9 +23,9 @@ struct Turn {
         date = HTTPDate(epochSeconds: dateSecond)
     }
 
-    /// When to look again for a moment of the wall clock: at that moment, or in an hour if it is
-    /// further away.
-    func monotonicMs(of wallClockMs: Int64) -> UInt64 {
+    /// The monotonic time at which to wake for a wall-clock deadline. It is at most an hour away,
+    /// because a wait of centuries would overflow in nanoseconds.
+    func wakeMs(forWallMs wallClockMs: Int64) -> UInt64 {
         nowMs + UInt64(min(max(0, wallClockMs - wallMs), 3_600_000))
     }
 }

@@ -187,7 +187,8 @@ public enum Node {
         let signal = wait(signals, renewing: certificates)
         log.info("draining", ("signal", signal == SIGINT ? "SIGINT" : "SIGTERM"), ("addr", bound))
         var drainMs = UInt64(configuration.drainTimeoutMs)
-        // A long drain still takes writes, and those of a removed member would reach nobody.
+        // A long drain still accepts writes. A removed member cannot replicate them, so it drains
+        // briefly.
         if exchange.isRemoved.load(ordering: .sequentiallyConsistent) {
             drainMs = min(drainMs, finishingMsMax)
         }

@@ -150,7 +150,7 @@ extension Shard {
     /// A block of the pool for bytes that have arrived; nil: input has used up its part of the pool.
     mutating func takeInputBlock() -> UInt32? {
         guard transport.inputBlocks < transport.pool.capacity / ShardSettings.inputShare,
-            let block = transport.pool.take(isFirst: false)
+            let block = transport.pool.take(mayUseReserve: false)
         else { return nil }
         transport.inputBlocks += 1
         return block

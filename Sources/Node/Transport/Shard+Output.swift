@@ -22,14 +22,14 @@ extension Shard {
         lastBlockHasRoom(line) || mayTakeBlock(line)
     }
 
-    /// The pool's reserve is for lines without a block. One HTTP/2 client has a thousand of those, so
-    /// its streams leave half of the reserve to the other protocols.
+    /// The pool's reserve is for lines that have no block yet. One HTTP/2 client can open a thousand
+    /// streams, so streams may use only half of the reserve.
     @inline(__always)
     private func mayTakeBlock(_ line: Line) -> Bool {
         if !transport.pool.isExhausted { return true }
         guard line.blockCount == 0 else { return false }
         return transport.hasSocket(line)
-            ? transport.pool.canTake(isFirst: true) : transport.pool.hasHalfItsReserve
+            ? transport.pool.canTake(mayUseReserve: true) : transport.pool.hasHalfItsReserve
     }
 
     @inline(__always)
@@ -42,7 +42,7 @@ extension Shard {
     }
 
     private mutating func addBlock(_ line: Line) -> Bool {
-        guard mayTakeBlock(line), let block = transport.pool.take(isFirst: true) else {
+        guard mayTakeBlock(line), let block = transport.pool.take(mayUseReserve: true) else {
             return false
         }
         let start = BlockPool.firstByte(of: block)
