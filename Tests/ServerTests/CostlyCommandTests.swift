@@ -18,7 +18,8 @@ import Testing
                 try redis.ask("SADD", "s", String(repeating: "a", count: 900_000) + last) == "1")
         }
         #expect(try redis.ask("HSET", "short", "a", "1") == "1")
-        #expect(try redis.ask(["SADD", "z"] + (0..<1000).map { "\($0)" }) == "1000")
+        #expect(
+            try redis.ask(["SADD", "z"] + (0..<1000).map { "a longer member \($0)" }) == "1000")
         for words in [
             ["SORT", "s", "ALPHA", "LIMIT", "0", "0"], ["SSCAN", "s", "0", "MATCH", "*a?b"],
             ["HSCAN", "short", "0", "MATCH", String(repeating: "?", count: 1025)],
