@@ -219,10 +219,6 @@ func `a read that finds no memory is refused after seconds, also behind a stream
     private static let options = ["--client-memory", "16MiB", "--max-value", "2MiB"]
     private static let long = String(repeating: "x", count: 1 << 20)
 
-    private func say(_ redis: RESPCaller, _ words: [String]) throws {
-        try redis.client.send(RESPCaller.bytes(words.map { Array($0.utf8) }))
-    }
-
     @Test(arguments: NodeShape.few)
     func `a reply longer than the node may hold is one error, and the next is the next command's`(
         _ shape: NodeShape
@@ -234,7 +230,7 @@ func `a read that finds no memory is refused after seconds, also behind a stream
         #expect(try redis.ask(["MGET"] + keys).hasPrefix("-OOM "))
         #expect(try redis.ask("PING") == "PONG")
         // One value many times is held once.
-        try say(redis, ["MGET"] + Array(repeating: "k1", count: 20))
+        try redis.say(["MGET"] + Array(repeating: "k1", count: 20))
         guard case .array(let values) = try redis.hear() else {
             Issue.record("no values")
             return
@@ -244,7 +240,7 @@ func `a read that finds no memory is refused after seconds, also behind a stream
         #expect(try redis.ask("MULTI") == "OK")
         for _ in 0..<20 { #expect(try redis.ask("GET", "k2") == "QUEUED") }
         #expect(try redis.ask("STRLEN", "k2") == "QUEUED")
-        try say(redis, ["EXEC"])
+        try redis.say(["EXEC"])
         guard case .array(let replies) = try redis.hear() else {
             Issue.record("no replies")
             return
@@ -269,7 +265,7 @@ func `a read that finds no memory is refused after seconds, also behind a stream
             _ = try redis.ask(["RPUSH", "l"] + elements[from..<from + 500])
         }
         for range in [0..<4000, 3..<3990, 1999..<2002] {
-            try say(redis, ["LRANGE", "l", "\(range.lowerBound)", "\(range.upperBound - 1)"])
+            try redis.say(["LRANGE", "l", "\(range.lowerBound)", "\(range.upperBound - 1)"])
             guard case .array(let values) = try redis.hear() else {
                 Issue.record("no elements")
                 return

@@ -20,7 +20,9 @@ final class RESPCaller: @unchecked Sendable {
         return bytes
     }
 
-    func say(_ words: String...) throws {
+    func say(_ words: String...) throws { try say(words) }
+
+    func say(_ words: [String]) throws {
         try client.send(Self.bytes(words.map { Array($0.utf8) }))
     }
 

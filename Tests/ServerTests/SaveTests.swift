@@ -12,6 +12,38 @@ import Wire
         return line.map { String($0.dropFirst(name.count + 1)) }
     }
 
+    /// Four long reads keep a long write waiting with its key locked. MSET needs that key, and
+    /// the snapshot waits for MSET.
+    @Test func `a snapshot, a long write and a transaction do not wait for each other for ever`()
+        throws
+    {
+        let data = try Server.temporaryDirectory()
+        defer { Server.removeTree(data) }
+        let server = try NodeShape(io: .epoll, shards: 2).start(directory: data)
+        let redis = try RESPCaller(server)
+        for number in 0..<5 {
+            _ = try redis.ask(["SADD", "{t}s\(number)"] + (0..<1000).map { "\($0)" })
+        }
+        let readers = try (0..<4).map { _ in try RESPCaller(server) }
+        for (number, reader) in readers.enumerated() {
+            try reader.say(["ZUNION", "200"] + Array(repeating: "{t}s\(number)", count: 200))
+        }
+        _ = try LongMemberTests.steps(server, awaiting: 8)
+        let (storer, setter) = (try RESPCaller(server), try RESPCaller(server))
+        try storer.say("SUNIONSTORE", "{t}d", "{t}s4")
+        _ = try LongMemberTests.steps(server, awaiting: 16)
+        try setter.say(["MSET", "{t}d", "1"] + (0..<8).flatMap { ["k\($0)", "1"] })
+        #expect(try redis.ask("BGREWRITEAOF").contains("started"))
+        // A debug build would need many seconds for the unions, so their clients give up.
+        _ = try becomes(withinMs: 500) { try figure("aof_rewrites", "persistence", redis) == "1" }
+        for reader in readers { reader.client.reset() }
+        #expect(RESPCaller.text(try storer.hear()) == "1000")
+        #expect(RESPCaller.text(try setter.hear()) == "OK")
+        #expect(try becomes { try figure("aof_rewrites", "persistence", redis) == "1" })
+        #expect(
+            try becomes { try figure("aof_rewrite_in_progress", "persistence", redis) == "0" })
+    }
+
     /// The dump's empty key has no place here. SAVE wrote over the only file that had it.
     @Test func `a dump that came in only in part is kept when SAVE writes a new one`() throws {
         let home = try Server.temporaryDirectory()

@@ -118,6 +118,9 @@ extension Shard {
             unsafe store.durability.signals.pointee.stage.load(ordering: .acquiring) == .ending,
             let keeper = unsafe store.keeper
         {
+            // Long commands that have begun to write must be complete in the snapshot's log, too.
+            store.transactions.blocksSlicedWriters = store.transactions.slicedWriters > 0
+            if store.transactions.blocksSlicedWriters { return }
             snapshots.walk.stage = .ended
             unsafe snapshots.walk.end = keeper.pointee.writer.appended
             unsafe keeper.pointee.wantSync(

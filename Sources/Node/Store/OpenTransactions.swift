@@ -16,6 +16,13 @@ import Keyspace
     var activeWriters = 0
     /// No writing transaction may begin. A snapshot must not end while one is in progress.
     var isBlockedBySnapshot = false
+    /// How many long commands have written some of their parts. They write on this shard alone.
+    var slicedWriters = 0
+    /// No long command may begin to write, because the snapshot waits only for `slicedWriters`.
+    ///
+    /// A long command waits with its keys locked. So it must not be blocked earlier, while the
+    /// snapshot still waits for transactions: one of them may need those keys.
+    var blocksSlicedWriters = false
     /// Transactions that are complete, in the order of their end records in the log. The client
     /// gets the reply once the end record is durable.
     var decided: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
