@@ -59,7 +59,7 @@ extension Option {
             "client-memory", .node, .size((1 << 20)...(1 << 45)) { $0.clientBytesMax = $1 },
             default: .automatic(
                 "half of what --max-memory leaves of the machine's memory, or of the cgroup's "
-                    + "limit, and no more than 256 MiB or --max-memory"),
+                    + "limit, up to the larger of 256 MiB and --max-memory"),
             doc: "Memory held for clients, all together: requests that are arriving, replies not "
                 + "read yet, what they subscribe to. Past it requests for more of it wait, and "
                 + "then get 503 or -OOM."),

@@ -32,6 +32,9 @@ public enum HTTPPage {
             listed here is refused by name, never ignored. `HEAD` answers as `GET` does, without the body;
             `OPTIONS` says in `Allow` what a path takes.
 
+            A request may include `version`, `timestamp` and `owner` beside `value`, so you can send back a record as you
+            read it. The node ignores them: the owner is the user who created the record.
+
             Lists, and records from 16 KiB on, are compressed for clients that send `Accept-Encoding: gzip` or `zstd`, if
             everybody may read them. What only some may read is sent as it is: its compressed length would tell others about it.
 

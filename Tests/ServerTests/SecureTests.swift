@@ -128,6 +128,7 @@ import Testing
 
     @Test func `--tls-only sends readers to https and refuses what carries a secret`() throws {
         let server = try Server.start(try TestCertificate.options() + ["--tls-only"])
+        #expect(server.logLines.contains { $0.contains(" open=https://") })
         let client = try server.connect(tls: Self.plain)
         let moved = try client.ask("GET", "/t/keys?limit=5")
         #expect(moved.status == 308)

@@ -96,6 +96,7 @@ public enum Node {
             "starting", ("version", OptionsText.number), ("node", directory.nodeID),
             ("shards", shardCount), ("connections", connectionsMax),
             ("memory", "\((keyspace.memoryBytesMax * shardCount) >> 20)MiB"),
+            ("client_memory", "\(clientBytes >> 20)MiB"),
             ("dir", directory.path))
         logIO(choice, log)
         warnOfNetworkSettings(configuration, listener.address, log)
@@ -182,7 +183,8 @@ public enum Node {
         unsafe state.pointee.wakeAll()
         try door.open(exchange, cluster, options, signingKey: accounts.jwtKey)
         logWhoGetsIn(settings, options, bound: bound, directory: directory.path, log)
-        log.info("listening", ("addr", bound), ("open", homePage(at: bound)))
+        let home = homePage(at: bound, scheme: configuration.tlsOnly ? "https" : "http")
+        log.info("listening", ("addr", bound), ("open", home))
         if let respListener { log.info("listening for RESP", ("addr", respListener.text)) }
         let signal = wait(signals, renewing: certificates)
         log.info("draining", ("signal", signal == SIGINT ? "SIGINT" : "SIGTERM"), ("addr", bound))
@@ -201,11 +203,11 @@ public enum Node {
     }
 
     /// The URL to open in a local browser. A wildcard address is replaced by the loopback address.
-    static func homePage(at address: String) -> String {
+    private static func homePage(at address: String, scheme: String) -> String {
         for every in ["0.0.0.0:", "[::]:"] where address.hasPrefix(every) {
-            return "http://127.0.0.1:\(address.dropFirst(every.utf8.count))"
+            return "\(scheme)://127.0.0.1:\(address.dropFirst(every.utf8.count))"
         }
-        return "http://\(address)"
+        return "\(scheme)://\(address)"
     }
 
     /// Waits for a signal that ends the node, and renews the certificate meanwhile.
