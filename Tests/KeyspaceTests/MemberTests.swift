@@ -51,13 +51,15 @@ struct MemberTests {
             cursor = members.scan(cursor, count: 10) { scanned.insert(Array($0.name)) }
         } while cursor != 0
         guard scanned == Set(names) else { return "a scan missed members" }
+        for rank in stride(from: 0, to: names.count, by: names.count / 20 + 1)
+        where names[rank].withUnsafeBytes({ members.rank(of: $0) }) != rank {
+            return "a wrong rank"
+        }
         guard model.kind == .sortedSet else { return nil }
         let truth = model.ordered
         guard truth.map(\.name) == names else { return "the order is wrong" }
         for _ in 0..<min(names.count, 20) {
             let rank = dice.roll(names.count)
-            guard names[rank].withUnsafeBytes({ members.rank(of: $0) }) == rank
-            else { return "a wrong rank" }
             guard isSame(members.member(at: rank).name, names[rank]) else {
                 return "another member"
             }

@@ -23,7 +23,7 @@ import Testing
         for words in [
             ["SORT", "s", "ALPHA", "LIMIT", "0", "0"], ["SSCAN", "s", "0", "MATCH", "*a?b"],
             ["HSCAN", "short", "0", "MATCH", String(repeating: "?", count: 1025)],
-            ["ZUNION", "4000"] + many(4000, "z"),
+            ["ZUNION", "200"] + many(200, "z"),
             ["SORT", "l", "GET", "v*"], ["SORT", "l"] + many(300, "GET", "n*"),
             ["BITOP", "XOR", "{v1}d"] + many(100, "v1"), ["PFCOUNT"] + many(1025, "h"),
             ["EVAL", "return redis.call('set', 'k', ('x'):rep(2^20 + 1))", "0"],

@@ -44,6 +44,21 @@ import Wire
             try becomes { try figure("aof_rewrite_in_progress", "persistence", redis) == "0" })
     }
 
+    @Test func `a snapshot does not wait for a union that has written nothing yet`() throws {
+        try inOneOfSeveralTries {
+            let data = try Server.temporaryDirectory()
+            defer { Server.removeTree(data) }
+            let server = try NodeShape(io: .epoll, shards: 1).start(directory: data)
+            let (redis, storer) = (try RESPCaller(server), try RESPCaller(server))
+            _ = try redis.ask(["SADD", "s"] + (0..<4000).map { "\($0)" })
+            try storer.say(["ZUNIONSTORE", "d", "80"] + Array(repeating: "s", count: 80))
+            _ = try LongMemberTests.steps(server, awaiting: 2)
+            #expect(try redis.ask("BGREWRITEAOF").contains("started"))
+            try eventually { try figure("aof_rewrites", "persistence", redis) == "1" }
+            #expect((try? storer.client.hears(withinMs: 1)) == nil, "the union has not ended")
+        }
+    }
+
     /// The dump's empty key has no place here. SAVE wrote over the only file that had it.
     @Test func `a dump that came in only in part is kept when SAVE writes a new one`() throws {
         let home = try Server.temporaryDirectory()

@@ -199,9 +199,24 @@ public struct Members {
         return low
     }
 
+    /// A member's position in the order of `each`.
     public func rank(of name: UnsafeRawBufferPointer) -> Int? {
-        guard kind == .sortedSet, let score = unsafe score(of: name) else { return nil }
-        return unsafe rank(MemberTree.ordered(score, name))
+        guard let place = unsafe place(of: name) else { return nil }
+        if kind == .sortedSet {
+            return unsafe rank(MemberTree.ordered(form.score(ofMember: place), name))
+        }
+        var (rank, at) = (0, Members.flatHeadBytes)
+        if isPaged {
+            let tree = paged.hashed
+            var way = MemberTree.Way()
+            unsafe tree.find(tree.hashed(name), &way)
+            (rank, at) = (tree.rank(way), tree.body(way.leaf))
+        }
+        while at < place {
+            at = form.end(at)
+            rank += 1
+        }
+        return rank
     }
 
     private func rank(_ probe: MemberTree.Probe) -> Int {

@@ -29,7 +29,9 @@ import Wire
     /// one.
     let hold: UInt64
     var work: Work
-    /// The last changes of the keys when the command began, as one number.
+    /// The positions of the keys that existed when the command began, each key once.
+    var presentKeys: [Int] = []
+    /// The last changes of those keys at that time, as one number.
     var seen: UInt64 = 0
     /// The members that the command has collected so far. During a step they are in
     /// `RESPState.members`.
@@ -75,6 +77,15 @@ import Wire
         if let lent { return lent.command }
         return unsafe RESPWords(packed: memory)
     }
+
+    /// The command's writes need a transaction of their own, and it has not begun.
+    var mustBeginWriting: Bool { head.facts.changesInSlices && hold != 0 && !isWriting }
+
+    /// The command will store a result, but so far it only reads. A snapshot does not wait for it.
+    var isGathering: Bool {
+        guard case .members(let walk) = work else { return false }
+        return head.facts.storesResult && !walk.isGathered
+    }
 }
 
 /// Runs long commands in slices.
@@ -92,12 +103,16 @@ extension Shard {
     /// and when they are changed or looked up in other collections.
     private static var stepMembers: Int { 1024 }
     private static var stepChanges: Int { 512 }
+    /// How many members a step adds to a result, or stores from it.
+    private static var stepGathered: Int { 256 }
     private static var stepMembersMin: Int { 16 }
     /// Once this much output is not counted yet, it moves to counted client memory.
     private static var uncountedBytesMax: Int { 256 * 1024 }
-    /// How many long commands run concurrently, slice by slice. The others wait until one of these
-    /// is done.
+    /// How many long commands run concurrently, slice by slice, in the order of their arrival.
     private static var concurrentMax: Int { 4 }
+    /// Extra slots, one for each user who has no running command. They keep one user from delaying
+    /// all others.
+    private static var extraSlotsMax: Int { 4 }
 
     // MARK: How long
 
@@ -149,6 +164,8 @@ extension Shard {
     private mutating func effortOfMembers(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> Int {
+        // The command is refused at once. It must not wait with its target locked.
+        if facts.storesResult, unsafe !mayOverwrite(words[1], context) { return 1 }
         let draws: Bool =
             switch facts.command {
             case .hrandfield, .srandmember, .zrandmember: true
@@ -158,7 +175,7 @@ extension Shard {
         let speed = facts.hasOneKey && !facts.flags.contains(.write) ? 32 : 4
         var effort = 0
         for place in facts.keys(words) {
-            guard let members = unsafe peekSource(words[place], context.table) else { continue }
+            guard let members = unsafe peekMembers(words[place], context.table) else { continue }
             // A reply or a result copies about 4 KiB per microsecond.
             let copyUs = facts.walksMembers ? members.bytes / 4096 : 0
             let isMany = draws || members.count / speed + copyUs > Self.longEffortUs
@@ -282,20 +299,47 @@ extension Shard {
         guard hasLongCommands else { return }
         let state = unsafe resp
         let startNs = Clock.monotonicNs()
-        var place = 0
+        admitOtherUsers()
+        var place = unsafe state.pointee.nextLongPlace
         repeat {
-            let count = unsafe state.pointee.longCommands.count
-            if place >= min(count, Self.concurrentMax) { place = 0 }
+            if unsafe place >= state.pointee.runningLongCount { place = 0 }
             let long = unsafe state.pointee.longCommands[place]
             unsafe endIfAbandoned(long)
             figures.tally.longSteps &+= 1
             if unsafe continueCommand(long) {
                 unsafe state.pointee.longCommands.remove(at: place)
+                unsafe state.pointee.runningLongCount -= 1
                 unsafe end(long)
+                admitInOrder()
             } else {
                 place += 1
             }
         } while hasLongCommands && Clock.monotonicNs() &- startNs < Self.slicesNs
+        unsafe state.pointee.nextLongPlace = place
+    }
+
+    /// Starts the oldest waiting commands, until `concurrentMax` are running.
+    private mutating func admitInOrder() {
+        let state = unsafe resp
+        let least = unsafe min(state.pointee.longCommands.count, Self.concurrentMax)
+        unsafe state.pointee.runningLongCount = max(state.pointee.runningLongCount, least)
+    }
+
+    /// Also starts the oldest waiting command of each user who has none running.
+    private mutating func admitOtherUsers() {
+        admitInOrder()
+        let state = unsafe resp
+        func user(_ place: Int) -> Principal {
+            unsafe state.pointee.longCommands[place].pointee.head.context.asker.principal
+        }
+        for place in unsafe state.pointee.runningLongCount..<state.pointee.longCommands.count {
+            let running = unsafe state.pointee.runningLongCount
+            if running == Self.concurrentMax + Self.extraSlotsMax { return }
+            if (0..<running).contains(where: { user($0) == user(place) }) { continue }
+            let long = unsafe state.pointee.longCommands.remove(at: place)
+            unsafe state.pointee.longCommands.insert(long, at: running)
+            unsafe state.pointee.runningLongCount += 1
+        }
     }
 
     /// Runs one step of a command. True: the command is done, and its reply has been sent.
@@ -303,30 +347,28 @@ extension Shard {
         let state = unsafe resp
         let (head, words) = unsafe (long.pointee.head, long.pointee.words)
         // Expired fields of a hash are removed first. None are removed while the command iterates
-        // over it. HSCAN skips them itself.
-        if unsafe long.pointee.seen == 0, head.facts.hasOneKey, head.facts.command != .hscan,
+        // over it.
+        if unsafe long.pointee.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
             let record = unsafe hashWithExpired(
                 words[Int(head.facts.firstKey)], head.context.table),
             expireFields(of: record) == .more
         {
             return false
         }
+        if case .members(let walk) = unsafe long.pointee.work, !walk.isChanging,
+            unsafe hasChanged(long)
+        {
+            unsafe long.pointee.work = .members(MembersWalk())
+        }
+        if unsafe long.pointee.mustBeginWriting, unsafe !long.pointee.isGathering {
+            // The write may have to wait for a snapshot to end.
+            guard beginWriting(unsafe long.pointee.hold) else { return false }
+            unsafe long.pointee.isWriting = true
+        }
         let revealedBefore = unsafe state.pointee.revealedWrite
         unsafe state.pointee.revealedWrite = 0
         unsafe state.pointee.sendsOwnEvents = true
         let mark = store.logMark
-        if head.facts.changesInSlices, unsafe long.pointee.hold != 0,
-            unsafe !long.pointee.isWriting
-        {
-            // The write may have to wait for a snapshot to end.
-            guard beginWriting(unsafe long.pointee.hold) else {
-                store.logMark = mark
-                unsafe state.pointee.sendsOwnEvents = false
-                unsafe state.pointee.revealedWrite = revealedBefore
-                return false
-            }
-            unsafe long.pointee.isWriting = true
-        }
         store.logMark = LogMark(
             transaction: unsafe long.pointee.isWriting
                 ? long.pointee.hold : head.context.transaction)
@@ -344,8 +386,8 @@ extension Shard {
                 into: &long.pointee.out)
             unsafe long.pointee.work = .list(walk)
         case .members(var walk):
-            if unsafe !walk.isChanging && hasChanged(long) { walk = MembersWalk() }
             (walk.isSliced, walk.limitsBytes) = (true, true)
+            walk.mayStore = unsafe !long.pointee.mustBeginWriting
             walk.steps = Self.membersPerStep(head.facts, wordCount: words.count, walk)
             unsafe state.pointee.lent = long.pointee.lent
             unsafe swap(&state.pointee.members, &long.pointee.gathered)
@@ -401,36 +443,46 @@ extension Shard {
         return isDone
     }
 
-    /// Each step looks up all keys again. So a step of a union visits at least as many members as
-    /// there are keys. Otherwise a union of many keys would take quadratic time.
+    /// Each step looks up all sources again. So a step of a union visits at least as many members
+    /// as there are sources. Otherwise a union of many keys would take quadratic time.
     private static func membersPerStep(
         _ facts: CommandFacts, wordCount: Int, _ walk: MembersWalk
     ) -> Int {
         if facts.hasOneKey { return facts.flags.contains(.write) ? stepChanges : stepMembers }
-        switch facts.command {
-        case .sunion, .sunionstore, .zunion, .zunionstore: break
-        default:
-            // An intersection or a difference may look up each member in every collection.
-            if !walk.isGathered { return max(stepMembersMin, stepChanges / wordCount) }
+        if walk.isChanging { return stepGathered }
+        let sourceCount = max(1, walk.combination?.places.count ?? wordCount)
+        if walk.isGathered || walk.combination?.searchesAllSources == false {
+            return max(stepGathered, sourceCount)
         }
-        return max(stepChanges / 2, wordCount)
+        return max(stepMembersMin, stepChanges / sourceCount)
     }
 
     /// Whether a key of the command has changed since its last step: it has expired or was evicted.
     /// Then the command starts again with the current data.
     private mutating func hasChanged(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
+        if unsafe long.pointee.seen == lastChanges(long) { return false }
         let (head, words) = unsafe (long.pointee.head, long.pointee.words)
-        var seen: UInt64 = 1
-        for place in head.facts.keys(words) {
+        var hashes = Set<UInt64>()
+        unsafe long.pointee.presentKeys = head.facts.keys(words).filter { place in
             let key = unsafe Key(head.context.table, words[place], store.keyspace.hashing)
-            let number = store.keyspace.trace(of: key, at: turn.wallMs)?.number ?? 0
-            seen = seen &* 0x9E37_79B9_7F4A_7C15 &+ number
+            return store.keyspace.trace(of: key, at: turn.wallMs)?.isThere == true
+                && hashes.insert(key.hash).inserted
         }
-        guard unsafe long.pointee.seen != seen else { return false }
-        unsafe long.pointee.seen = seen
+        unsafe long.pointee.seen = lastChanges(long)
         unsafe long.pointee.out.removeAll()
         unsafe long.pointee.movedCount = 0
         return true
+    }
+
+    private mutating func lastChanges(_ long: UnsafeMutablePointer<LongCommand>) -> UInt64 {
+        let (table, words) = unsafe (long.pointee.head.context.table, long.pointee.words)
+        var changes: UInt64 = 1
+        for place in unsafe long.pointee.presentKeys {
+            let key = unsafe Key(table, words[place], store.keyspace.hashing)
+            let number = store.keyspace.trace(of: key, at: turn.wallMs)?.number ?? 0
+            changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ number
+        }
+        return changes
     }
 
     /// Moves a long partial reply to counted client memory. False: client memory is full, and the

@@ -44,8 +44,12 @@ import Wire
     var sendsOwnEvents = false
     /// Writing transactions that wait for a snapshot to end.
     var awaitingSnapshot: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
-    /// Long commands, which run in slices, in the order of their arrival.
+    /// Long commands, which run in slices. Those that wait are in the order of their arrival.
     var longCommands: [UnsafeMutablePointer<LongCommand>] = unsafe []
+    /// How many commands at the start of `longCommands` are running.
+    var runningLongCount = 0
+    /// Which of them takes the next step. One step may fill a turn, so the next turn goes on here.
+    var nextLongPlace = 0
     /// A transaction has used up its time in this turn, and continues in the next one.
     var continues = false
     /// Transactions that found no free slot for a pending reply, or that ran out of time in a turn.

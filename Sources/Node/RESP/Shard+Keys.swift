@@ -279,27 +279,10 @@ extension Shard {
         _ walk: inout MembersWalk, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
     ) -> Bool {
-        var replaces = false
+        if walk.copyOptions == nil { walk.copyOptions = copyOptions(words, context, into: &out) }
+        guard let (replaces, table) = walk.copyOptions else { return true }
         var target = context
-        var place = 3
-        while place < words.count {
-            let option = unsafe words[place]
-            if unsafe option.isOption("replace") {
-                replaces = true
-            } else if unsafe option.isOption("db"), place + 1 < words.count {
-                guard let number = unsafe integer(words[place + 1], into: &out) else { return true }
-                guard let table = databaseTable(number, beside: context.table) else {
-                    out.error("ERR DB index is out of range")
-                    return true
-                }
-                target.table = table
-                place += 1
-            } else {
-                out.error(Self.syntaxError)
-                return true
-            }
-            place += 1
-        }
+        target.table = table
         if target.table == context.table, unsafe words[1].isSame(as: words[2]) {
             out.error("ERR source and destination objects are the same")
             return true
@@ -321,6 +304,34 @@ extension Shard {
         case .done: out.integer(1)
         }
         return true
+    }
+
+    /// Parses REPLACE and DB. nil: the error has been written.
+    private mutating func copyOptions(
+        _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
+    ) -> (replaces: Bool, table: TableNumber)? {
+        var replaces = false
+        var target = context.table
+        var place = 3
+        while place < words.count {
+            let option = unsafe words[place]
+            if unsafe option.isOption("replace") {
+                replaces = true
+            } else if unsafe option.isOption("db"), place + 1 < words.count {
+                guard let number = unsafe integer(words[place + 1], into: &out) else { return nil }
+                guard let table = databaseTable(number, beside: context.table) else {
+                    out.error("ERR DB index is out of range")
+                    return nil
+                }
+                target = table
+                place += 1
+            } else {
+                out.error(Self.syntaxError)
+                return nil
+            }
+            place += 1
+        }
+        return (replaces, target)
     }
 
     mutating func move(_ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter) {

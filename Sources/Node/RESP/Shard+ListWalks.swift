@@ -9,6 +9,8 @@ struct ListWalk {
     var cursor = ListCursor(place: 0, index: 0)
     /// LTRIM: where the remaining part begins, once that is known.
     var first: Int? = nil
+    /// LPOS: the options, which only the first step parses.
+    var options: PositionOptions?
     /// LPOS: matches still to skip, elements that may still be compared, matches found, and where
     /// the reply begins.
     var toSkip: Int64 = 0
@@ -23,6 +25,12 @@ struct ListWalk {
     /// been processed for that.
     var kept: [UInt8] = []
     var joined = 0
+
+    struct PositionOptions {
+        var rank: Int64 = 1
+        var count: Int64? = nil
+        var lookedMax: Int64 = 0
+    }
 
     /// Adjacent elements, by their positions. A position in a list always fits into 32 bits.
     struct Run {
@@ -335,7 +343,8 @@ extension Shard {
         _ walk: inout ListWalk, _ words: RESPWords, _ context: RESPContext, _ steps: Int,
         into out: inout RESPWriter
     ) -> Bool {
-        guard let options = listPositionOptions(words, into: &out),
+        if walk.options == nil { walk.options = listPositionOptions(words, into: &out) }
+        guard let options = walk.options,
             let list = lookList(words, context, into: &out)
         else { return true }
         guard list.count > 0 else {
@@ -379,17 +388,11 @@ extension Shard {
         return true
     }
 
-    private struct PositionOptions {
-        var rank: Int64 = 1
-        var count: Int64? = nil
-        var lookedMax: Int64 = 0
-    }
-
     /// Parses the options of LPOS. nil: the error has been written.
     private mutating func listPositionOptions(
         _ words: RESPWords, into out: inout RESPWriter
-    ) -> PositionOptions? {
-        var options = PositionOptions()
+    ) -> ListWalk.PositionOptions? {
+        var options = ListWalk.PositionOptions()
         for place in stride(from: 3, to: words.count, by: 2) {
             guard place + 1 < words.count else {
                 out.error(Self.syntaxError)

@@ -20,6 +20,11 @@ struct MembersWalk {
     /// The result is complete in `RESPState.members`. It is still to be stored, or written as the
     /// reply.
     var isGathered = false
+    /// False: the command pauses before it stores its result.
+    var mayStore = true
+    var combination: Combination?
+    /// ZRANGE and its variants: the range and the options, which only the first step parses.
+    var range: (ranks: Range<Int>, isReversed: Bool, withScores: Bool)?
     /// The reply's head is written.
     var isWriting = false
     /// How many members the reply has so far, or how many were removed; and where the reply begins.
@@ -30,6 +35,8 @@ struct MembersWalk {
     /// The command has begun to write its key. From now on, changes to its other keys do not
     /// matter.
     var isChanging = false
+    /// COPY: the options, which only the first step parses.
+    var copyOptions: (replaces: Bool, table: TableNumber)?
     /// COPY and RENAME: the position up to which a list has been copied.
     var cursor = ListCursor(place: 0, index: 0)
     /// COPY and RENAME: when the source expires; 0 if it does not.
@@ -49,15 +56,8 @@ struct MembersWalk {
             return isLast
         }
         steps = min(steps, Self.measuredMembersMax)
-        // Look ahead on a copy of the walk, then advance only past the members that fit.
-        var ahead = self
-        var (count, bytes) = (0, 0)
-        members.each(ahead.next(ranks, isReversed: isReversed).part, isReversed: isReversed) {
-            guard bytes < Self.stepBytesMax else { return }
-            count += 1
-            bytes += unsafe $0.name.count + $0.value.count
-            body($0)
-        }
+        let (count, bytes) = lookAhead(
+            ranks, of: members, isReversed: isReversed, toBytes: Self.stepBytesMax, body)
         if bytes >= Self.stepBytesMax { steps = count }
         return next(ranks, isReversed: isReversed).isLast
     }
@@ -65,14 +65,25 @@ struct MembersWalk {
     /// Lowers `steps`, so that the next part of the range ends with the member that reaches
     /// `bytesMax`.
     mutating func limitSteps(_ ranks: Range<Int>, of members: Members, toBytes bytesMax: Int) {
+        let count = lookAhead(ranks, of: members, isReversed: false, toBytes: bytesMax) { _ in }
+            .count
+        steps = max(1, count)
+    }
+
+    /// Passes the next members to `body` until one reaches `bytesMax`. The walk does not advance.
+    private func lookAhead(
+        _ ranks: Range<Int>, of members: Members, isReversed: Bool, toBytes bytesMax: Int,
+        _ body: (Member) -> Void
+    ) -> (count: Int, bytes: Int) {
         var ahead = self
         var (count, bytes) = (0, 0)
-        members.each(ahead.next(ranks).part) {
+        members.each(ahead.next(ranks, isReversed: isReversed).part, isReversed: isReversed) {
             guard bytes < bytesMax else { return }
             count += 1
             bytes += unsafe $0.name.count + $0.value.count
+            body($0)
         }
-        steps = max(1, count)
+        return (count, bytes)
     }
 
     /// The next part of a range of ranks, and whether it is the last.
@@ -129,17 +140,22 @@ extension Shard {
         _ walk: inout MembersWalk, _ facts: CommandFacts, _ words: RESPWords,
         _ context: RESPContext, into out: inout RESPWriter
     ) -> Bool {
+        // Gathering keeps the target locked, so check the client's permission first.
+        if !walk.hasBegun, facts.storesResult, unsafe !mayOverwrite(words[1], context) {
+            out.error(Self.noPermission)
+            return true
+        }
         switch facts.command {
         case .hgetall, .hkeys, .hvals, .smembers:
             return readAll(&walk, facts.command, words, context, into: &out)
         case .sinter, .sunion, .sdiff:
-            return combineSets(&walk, facts.command, words, context, into: &out)
+            return combineSets(&walk, facts, words, context, into: &out)
         case .sinterstore, .sunionstore, .sdiffstore:
-            return storeSets(&walk, facts.command, words, context, into: &out)
-        case .sintercard: return countIntersection(&walk, words, .set, context, into: &out)
-        case .zintercard: return countIntersection(&walk, words, .sortedSet, context, into: &out)
+            return storeSets(&walk, facts, words, context, into: &out)
+        case .sintercard, .zintercard:
+            return countIntersection(&walk, facts, words, context, into: &out)
         case .zunion, .zinter, .zdiff, .zunionstore, .zinterstore, .zdiffstore:
-            return combineScores(&walk, facts.command, words, context, into: &out)
+            return combineScores(&walk, facts, words, context, into: &out)
         case .zremrangebyrank, .zremrangebyscore, .zremrangebylex:
             return removeRange(&walk, facts.command, words, context, into: &out)
         case .copy: return copy(&walk, words, context, into: &out)
@@ -191,8 +207,15 @@ extension CommandFacts {
     /// Whether the command may change its key several times when it runs in slices.
     var changesInSlices: Bool {
         switch command {
-        case .zremrangebyrank, .zremrangebyscore, .zremrangebylex, .copy, .rename, .renamenx,
-            .sinterstore, .sunionstore, .sdiffstore, .zunionstore, .zinterstore, .zdiffstore,
+        case .zremrangebyrank, .zremrangebyscore, .zremrangebylex, .copy, .rename, .renamenx: true
+        default: storesResult
+        }
+    }
+
+    /// Whether the command gathers a result, and then stores it under its first key.
+    var storesResult: Bool {
+        switch command {
+        case .sinterstore, .sunionstore, .sdiffstore, .zunionstore, .zinterstore, .zdiffstore,
             .zrangestore:
             true
         default: false

@@ -45,7 +45,7 @@ extension Shard {
         all.reserveCapacity(keys.count)
         for place in keys {
             // A set counts as a sorted set whose scores are all 1.
-            if kind == .sortedSet, unsafe peekSource(words[place], context.table)?.kind == .set {
+            if kind == .sortedSet, unsafe peekMembers(words[place], context.table)?.kind == .set {
                 guard let one = unsafe lookSource(words[place], .set, context, into: &out)
                 else { return nil }
                 all.append(one)
@@ -58,18 +58,27 @@ extension Shard {
         return all
     }
 
-    /// A source collection of any kind, without a check of the client's access. nil: the key holds
-    /// none.
-    mutating func peekSource(_ key: UnsafeRawBufferPointer, _ table: TableNumber) -> Members? {
-        if let block = unsafe resp.pointee.lent?.block(of: key) {
-            guard block.count > 0 else { return nil }
-            let (value, _) = unsafe RecordBlock.read(block)
-            return value.kind.hasMembers ? unsafe Members(value.bytes) : nil
+    private typealias Operands = (combination: Combination, sources: [Members])
+
+    /// What a command combines. Only its first step parses its words. nil: the error has been
+    /// written.
+    private mutating func operands(
+        _ walk: inout MembersWalk, _ facts: CommandFacts, _ words: RESPWords, _ kind: ValueKind,
+        _ context: RESPContext, into out: inout RESPWriter
+    ) -> Operands? {
+        if let known = walk.combination {
+            return sources(words, known.places, kind, context, into: &out).map { (known, $0) }
         }
-        let key = unsafe Key(table, key, store.keyspace.hashing)
-        guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind.hasMembers
-        else { return nil }
-        return unsafe Members(record.value)
+        let parsed: Operands? =
+            if facts.command == .sintercard || facts.command == .zintercard {
+                parseCounted(words, kind, context, into: &out)
+            } else if kind == .set {
+                parseSets(facts, words, context, into: &out)
+            } else {
+                parseScored(facts, words, context, into: &out)
+            }
+        walk.combination = parsed?.combination
+        return parsed
     }
 
     /// Stores the result from `resp.members` and replies with its member count. An empty result
@@ -78,6 +87,7 @@ extension Shard {
         _ walk: inout MembersWalk, _ key: UnsafeRawBufferPointer, _ context: RESPContext,
         _ event: KeyEvent, into out: inout RESPWriter
     ) -> Bool {
+        guard walk.mayStore else { return false }
         let resp = unsafe resp
         let count = unsafe resp.pointee.members.count
         let value = unsafe Value(resp.pointee.members.kind, resp.pointee.members.value)
@@ -105,10 +115,6 @@ extension Shard {
 
     // MARK: Sets
 
-    /// A union of more sets is built in a buffer first. Searching all earlier sets for each member
-    /// would be quadratic in the number of sets.
-    private static var searchedSetsMax: Int { 8 }
-
     /// Builds the union of the sets in `resp.members`. False: there are more members.
     private mutating func unite(_ walk: inout MembersWalk, _ sets: [Members]) -> Bool {
         let resp = unsafe resp
@@ -123,13 +129,26 @@ extension Shard {
         unsafe resp.pointee.members.begin(kind, seed: Randomness.word())
     }
 
+    private mutating func parseSets(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        into out: inout RESPWriter
+    ) -> Operands? {
+        let operation = Combination.Operation(of: facts.command)
+        let keys = (facts.storesResult ? 2 : 1)..<words.count
+        let places = distinctKeys(words, keys, isDifference: operation == .difference)
+        guard var sets = sources(words, places, .set, context, into: &out) else { return nil }
+        let combination = Combination(operation, of: &sets, at: places)
+        return (combination, sets)
+    }
+
     mutating func combineSets(
-        _ walk: inout MembersWalk, _ command: RESPCommand, _ words: RESPWords,
+        _ walk: inout MembersWalk, _ facts: CommandFacts, _ words: RESPWords,
         _ context: RESPContext, into out: inout RESPWriter
     ) -> Bool {
-        let keys = distinctKeys(words, 1..<words.count, isDifference: command == .sdiff)
-        guard let sets = sources(words, keys, .set, context, into: &out) else { return true }
-        if command == .sunion, sets.count > Self.searchedSetsMax {
+        guard let (combination, sets) = operands(&walk, facts, words, .set, context, into: &out)
+        else { return true }
+        // Searching all earlier sets for each member would be quadratic in the number of sets.
+        if combination.operation == .union, sets.count > Combination.searchedSetsMax {
             beginGathering(&walk, .set)
             guard walk.isGathered || unite(&walk, sets) else { return false }
             walk.isGathered = true
@@ -145,7 +164,7 @@ extension Shard {
             walk.replyStart = out.count
         }
         var found = 0
-        let isDone = unsafe combine(&walk, command, sets) { name in
+        let isDone = unsafe combine(&walk, combination, sets) { name in
             found += 1
             unsafe out.bulk(name)
         }
@@ -155,24 +174,24 @@ extension Shard {
     }
 
     mutating func storeSets(
-        _ walk: inout MembersWalk, _ command: RESPCommand, _ words: RESPWords,
+        _ walk: inout MembersWalk, _ facts: CommandFacts, _ words: RESPWords,
         _ context: RESPContext, into out: inout RESPWriter
     ) -> Bool {
         let resp = unsafe resp
-        let (plain, event): (RESPCommand, KeyEvent) =
-            switch command {
-            case .sinterstore: (.sinter, .sinterstore)
-            case .sunionstore: (.sunion, .sunionstore)
-            default: (.sdiff, .sdiffstore)
+        let event: KeyEvent =
+            switch facts.command {
+            case .sinterstore: .sinterstore
+            case .sunionstore: .sunionstore
+            default: .sdiffstore
             }
         if !walk.isGathered {
-            let keys = distinctKeys(words, 2..<words.count, isDifference: plain == .sdiff)
-            guard let sets = sources(words, keys, .set, context, into: &out) else { return true }
+            guard let (combination, sets) = operands(&walk, facts, words, .set, context, into: &out)
+            else { return true }
             beginGathering(&walk, .set)
             let isComplete =
-                unsafe plain == .sunion
+                unsafe combination.operation == .union
                 ? unite(&walk, sets)
-                : combine(&walk, plain, sets) { unsafe resp.pointee.members.put($0) }
+                : combine(&walk, combination, sets) { unsafe resp.pointee.members.put($0) }
             guard isComplete else { return false }
             walk.isGathered = true
         }
@@ -181,11 +200,11 @@ extension Shard {
 
     /// Passes each member of the result to `body` once. False: there are more.
     private mutating func combine(
-        _ walk: inout MembersWalk, _ command: RESPCommand, _ sets: [Members],
+        _ walk: inout MembersWalk, _ combination: Combination, _ sets: [Members],
         _ body: (UnsafeRawBufferPointer) -> Void
     ) -> Bool {
-        switch command {
-        case .sinter:
+        switch combination.operation {
+        case .intersection:
             guard let least = sets.indices.min(by: { sets[$0].count < sets[$1].count })
             else { return true }
             return walk.next(0..<sets[least].count, of: sets[least]) { member in
@@ -194,13 +213,8 @@ extension Shard {
                 }
                 unsafe body(member.name)
             }
-        case .sdiff:
-            let others = sets.dropFirst().filter { !$0.isEmpty }
-            return walk.next(0..<sets[0].count, of: sets[0]) { member in
-                for other in others where unsafe other.contains(member.name) { return }
-                unsafe body(member.name)
-            }
-        default:
+        case .difference: return combination.subtract(&walk, sets) { unsafe body($0.name) }
+        case .union:
             // A member of several sets is emitted only for the first set that has it.
             return walk.next(of: sets) { place, member in
                 for other in sets[..<place] where unsafe other.contains(member.name) { return }
@@ -211,25 +225,24 @@ extension Shard {
 
     /// SINTERCARD and ZINTERCARD.
     mutating func countIntersection(
-        _ walk: inout MembersWalk, _ words: RESPWords, _ kind: ValueKind, _ context: RESPContext,
-        into out: inout RESPWriter
+        _ walk: inout MembersWalk, _ facts: CommandFacts, _ words: RESPWords,
+        _ context: RESPContext, into out: inout RESPWriter
     ) -> Bool {
-        guard let (sets, limit) = intersected(words, kind, context, into: &out) else {
-            return true
-        }
+        let kind: ValueKind = facts.command == .sintercard ? .set : .sortedSet
+        guard let (combination, sets) = operands(&walk, facts, words, kind, context, into: &out)
+        else { return true }
+        let limit = combination.options.limit
         var found = 0
-        let isDone = unsafe combine(&walk, .sinter, sets) { _ in found += 1 }
+        let isDone = unsafe combine(&walk, combination, sets) { _ in found += 1 }
         walk.found += found
         guard isDone || walk.found >= limit else { return false }
         out.integer(min(walk.found, limit))
         return true
     }
 
-    /// The collections whose common members are counted, and the limit of the count; nil when the
-    /// error has been written.
-    private mutating func intersected(
+    private mutating func parseCounted(
         _ words: RESPWords, _ kind: ValueKind, _ context: RESPContext, into out: inout RESPWriter
-    ) -> (sets: [Members], limit: Int)? {
+    ) -> Operands? {
         let keys: Int64
         if kind == .set {
             guard let number = unsafe RESPNumber.integer(words[1]), number > 0 else {
@@ -266,16 +279,18 @@ extension Shard {
             limit = number == 0 ? Int.max : Int(number)
             place += 2
         }
-        return (sets ?? sources(words, places, kind, context, into: &out)).map { ($0, limit) }
+        guard var sets = sets ?? sources(words, places, kind, context, into: &out) else {
+            return nil
+        }
+        let combination = Combination(.intersection, of: &sets, at: places, .init(limit: limit))
+        return (combination, sets)
     }
 
     // MARK: Sorted sets
 
-    private enum Aggregate { case sum, min, max }
-
     /// Sources beyond `repeatedBytesFree` may be named `repeatsMax` times on average.
     private static var repeatsMax: Int { 4 }
-    private static var repeatedBytesFree: Int { 32 << 20 }
+    private static var repeatedBytesFree: Int { 2 << 20 }
 
     /// How many keys a command names; nil when the error has been written.
     private mutating func inputKeys(
@@ -297,75 +312,31 @@ extension Shard {
     }
 
     mutating func combineScores(
-        _ walk: inout MembersWalk, _ command: RESPCommand, _ words: RESPWords,
+        _ walk: inout MembersWalk, _ facts: CommandFacts, _ words: RESPWords,
         _ context: RESPContext, into out: inout RESPWriter
     ) -> Bool {
-        let stores = command == .zunionstore || command == .zinterstore || command == .zdiffstore
-        let isDifference = command == .zdiff || command == .zdiffstore
-        let countAt = stores ? 2 : 1
-        guard let count = inputKeys(words, at: countAt, command, into: &out) else { return true }
-        let keys = (countAt + 1)..<(countAt + 1 + count)
-        // Scores add up, so a key of a union or an intersection counts each time it is named.
-        let places = isDifference ? distinctKeys(words, keys, isDifference: true) : Array(keys)
-        guard
-            let sources = walk.isGathered
-                ? [] : self.sources(words, places, .sortedSet, context, into: &out)
-        else { return true }
-        if !walk.hasBegun, !isDifference, repeatsTooMuch(words, keys, sources) {
-            out.error("ERR a large key may be named at most 4 times: use WEIGHTS instead")
-            return true
-        }
-        var weights = [Double](repeating: 1, count: count)
-        var aggregate = Aggregate.sum
-        var withScores = false
-        var place = keys.upperBound
-        while place < words.count {
-            let option = unsafe words[place]
-            let left = words.count - place - 1
-            if !isDifference, left >= count, unsafe option.isOption("weights") {
-                for number in 0..<count {
-                    guard let weight = unsafe RESPNumber.double(words[place + 1 + number]) else {
-                        out.error("ERR weight value is not a float")
-                        return true
-                    }
-                    weights[number] = weight
-                }
-                place += count
-            } else if !isDifference, left >= 1, unsafe option.isOption("aggregate") {
-                let word = unsafe words[place + 1]
-                if unsafe word.isOption("sum") {
-                    aggregate = .sum
-                } else if unsafe word.isOption("min") {
-                    aggregate = .min
-                } else if unsafe word.isOption("max") {
-                    aggregate = .max
-                } else {
-                    out.error(Self.syntaxError)
-                    return true
-                }
-                place += 1
-            } else if !stores, unsafe option.isOption("withscores") {
-                withScores = true
-            } else {
-                out.error(Self.syntaxError)
-                return true
-            }
-            place += 1
-        }
-        beginGathering(&walk, .sortedSet)
+        let resp = unsafe resp
         if !walk.isGathered {
-            let isComplete =
-                switch command {
-                case .zunion, .zunionstore: unite(&walk, sources, weights, aggregate)
-                case .zinter, .zinterstore: intersect(&walk, sources, weights, aggregate)
-                default: subtract(&walk, sources)
+            guard
+                let (combination, sources) = operands(
+                    &walk, facts, words, .sortedSet, context, into: &out)
+            else { return true }
+            beginGathering(&walk, .sortedSet)
+            walk.isGathered =
+                switch combination.operation {
+                case .union: unite(&walk, sources, combination.options)
+                case .intersection: intersect(&walk, sources, combination.options)
+                case .difference:
+                    combination.subtract(&walk, sources) {
+                        unsafe resp.pointee.members.put(
+                            $0.name, score: Self.score($0, of: sources[0]))
+                    }
                 }
-            guard isComplete else { return false }
-            walk.isGathered = true
+            guard walk.isGathered else { return false }
         }
-        if stores {
+        if facts.storesResult {
             let event: KeyEvent =
-                switch command {
+                switch facts.command {
                 case .zunionstore: .zunionstore
                 case .zinterstore: .zinterstore
                 default: .zdiffstore
@@ -373,7 +344,80 @@ extension Shard {
             return unsafe storeMembers(&walk, words[1], context, event, into: &out)
         }
         let result = unsafe resp.pointee.members.members
+        let withScores = walk.combination?.options.withScores == true
         return writeMembers(&walk, result, 0..<result.count, false, withScores, into: &out)
+    }
+
+    private mutating func parseScored(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        into out: inout RESPWriter
+    ) -> Operands? {
+        let operation = Combination.Operation(of: facts.command)
+        let isDifference = operation == .difference
+        let countAt = facts.storesResult ? 2 : 1
+        guard let count = inputKeys(words, at: countAt, facts.command, into: &out) else {
+            return nil
+        }
+        let keys = (countAt + 1)..<(countAt + 1 + count)
+        // Scores add up, so a key of a union or an intersection counts each time it is named.
+        let places = isDifference ? distinctKeys(words, keys, isDifference: true) : Array(keys)
+        guard var sources = sources(words, places, .sortedSet, context, into: &out) else {
+            return nil
+        }
+        if !isDifference, repeatsTooMuch(words, keys, sources) {
+            out.error("ERR a large key may be named at most 4 times: use WEIGHTS instead")
+            return nil
+        }
+        guard let options = Self.scoreOptions(facts, words, after: keys, into: &out) else {
+            return nil
+        }
+        let combination = Combination(operation, of: &sources, at: places, options)
+        return (combination, sources)
+    }
+
+    /// Parses WEIGHTS, AGGREGATE and WITHSCORES. nil: the error has been written.
+    private static func scoreOptions(
+        _ facts: CommandFacts, _ words: RESPWords, after keys: Range<Int>,
+        into out: inout RESPWriter
+    ) -> Combination.Options? {
+        let isWeighted = Combination.Operation(of: facts.command) != .difference
+        var options = Combination.Options()
+        if isWeighted { options.weights = Array(repeating: 1, count: keys.count) }
+        var place = keys.upperBound
+        while place < words.count {
+            let option = unsafe words[place]
+            let left = words.count - place - 1
+            if isWeighted, left >= keys.count, unsafe option.isOption("weights") {
+                for number in 0..<keys.count {
+                    guard let weight = unsafe RESPNumber.double(words[place + 1 + number]) else {
+                        out.error("ERR weight value is not a float")
+                        return nil
+                    }
+                    options.weights[number] = weight
+                }
+                place += keys.count
+            } else if isWeighted, left >= 1, unsafe option.isOption("aggregate") {
+                let word = unsafe words[place + 1]
+                if unsafe word.isOption("sum") {
+                    options.aggregate = .sum
+                } else if unsafe word.isOption("min") {
+                    options.aggregate = .min
+                } else if unsafe word.isOption("max") {
+                    options.aggregate = .max
+                } else {
+                    out.error(syntaxError)
+                    return nil
+                }
+                place += 1
+            } else if !facts.storesResult, unsafe option.isOption("withscores") {
+                options.withScores = true
+            } else {
+                out.error(syntaxError)
+                return nil
+            }
+            place += 1
+        }
+        return options
     }
 
     /// Whether the command names large collections so often that a short request would keep its
@@ -387,22 +431,13 @@ extension Shard {
         return all > Self.repeatsMax * once
     }
 
-    /// Collects the members of the first source that are in no other source.
-    private mutating func subtract(_ walk: inout MembersWalk, _ sources: [Members]) -> Bool {
-        let resp = unsafe resp
-        let others = sources.dropFirst().filter { !$0.isEmpty }
-        return walk.next(0..<sources[0].count, of: sources[0]) { member in
-            for other in others where unsafe other.contains(member.name) { return }
-            let score = Self.score(member, of: sources[0])
-            unsafe resp.pointee.members.put(member.name, score: score)
-        }
-    }
-
     private static func score(_ member: Member, of source: Members) -> Double {
         source.kind == .set ? 1 : member.score
     }
 
-    private static func joined(_ one: Double, _ other: Double, _ aggregate: Aggregate) -> Double {
+    private static func joined(_ one: Double, _ other: Double, _ aggregate: Combination.Aggregate)
+        -> Double
+    {
         switch aggregate {
         case .sum:
             // Two infinities may cancel each other out.
@@ -419,10 +454,10 @@ extension Shard {
     }
 
     private mutating func unite(
-        _ walk: inout MembersWalk, _ sources: [Members], _ weights: [Double],
-        _ aggregate: Aggregate
+        _ walk: inout MembersWalk, _ sources: [Members], _ options: Combination.Options
     ) -> Bool {
         let resp = unsafe resp
+        let (weights, aggregate) = (options.weights, options.aggregate)
         return walk.next(of: sources) { place, member in
             var score = Self.weighted(Self.score(member, of: sources[place]), weights[place])
             if let before = unsafe resp.pointee.members.members.score(of: member.name) {
@@ -433,10 +468,10 @@ extension Shard {
     }
 
     private mutating func intersect(
-        _ walk: inout MembersWalk, _ sources: [Members], _ weights: [Double],
-        _ aggregate: Aggregate
+        _ walk: inout MembersWalk, _ sources: [Members], _ options: Combination.Options
     ) -> Bool {
         let resp = unsafe resp
+        let (weights, aggregate) = (options.weights, options.aggregate)
         let order = sources.indices.sorted { sources[$0].count < sources[$1].count }
         let least = order[0]
         return walk.next(0..<sources[least].count, of: sources[least]) { member in

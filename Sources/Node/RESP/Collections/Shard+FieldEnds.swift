@@ -32,7 +32,7 @@ extension Shard {
 
     /// Removes the expired fields that a command could access. If millions have expired, a command
     /// on a few fields does not wait for all removals. A command on all fields runs as a long
-    /// command, and has already waited for them. HSCAN skips expired fields itself.
+    /// command, and has already waited for them.
     @inline(never)
     mutating func expireFields(before facts: CommandFacts, _ words: RESPWords, _ table: TableNumber)
     {
@@ -40,7 +40,7 @@ extension Shard {
             guard let record = unsafe hashWithExpired(words[1], table),
                 expireFields(of: record) == .more
             else { return }
-        } while facts.flags.contains(.walks) && facts.command != .hscan
+        } while facts.waitsForFieldExpiry
         for place in 2..<words.count {
             guard let record = unsafe hashWithExpired(words[1], table) else { return }
             if let field = unsafe Members(record.value).find(words[place]),
@@ -181,4 +181,10 @@ extension Shard {
         out.array(replies.count)
         for reply in replies { out.integer(reply.rawValue) }
     }
+}
+
+extension CommandFacts {
+    /// Whether all expired fields of a hash are removed before the command runs. HSCAN skips them
+    /// itself.
+    var waitsForFieldExpiry: Bool { flags.contains(.walks) && command != .hscan }
 }

@@ -27,6 +27,20 @@ extension Shard {
         }
     }
 
+    /// The key's collection of any kind, also if another shard lent it. This does not check the
+    /// client's access. nil: the key holds no collection.
+    mutating func peekMembers(_ key: UnsafeRawBufferPointer, _ table: TableNumber) -> Members? {
+        if let block = unsafe resp.pointee.lent?.block(of: key) {
+            guard block.count > 0 else { return nil }
+            let (value, _) = unsafe RecordBlock.read(block)
+            return value.kind.hasMembers ? unsafe Members(value.bytes) : nil
+        }
+        let key = unsafe Key(table, key, store.keyspace.hashing)
+        guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind.hasMembers
+        else { return nil }
+        return unsafe Members(record.value)
+    }
+
     // MARK: Changing
 
     /// A buffer outside the arena, large enough for edits with all words from position `first` on.
@@ -152,7 +166,7 @@ extension Shard {
 
     /// Estimates how many microseconds one call of a scan takes.
     mutating func effortOfScan(_ words: RESPWords, _ context: RESPContext) -> Int {
-        guard let members = unsafe peekSource(words[1], context.table) else { return 1 }
+        guard let members = unsafe peekMembers(words[1], context.table) else { return 1 }
         var (wanted, workPerByte) = (Int64(0), 1)
         // A pattern may look like an option, so the most costly reading counts.
         for place in 3..<max(3, words.count - 1) {

@@ -145,14 +145,20 @@ extension Shard {
         if walk.isGathered {
             return unsafe storeMembers(&walk, words[1], context, .zrangestore, into: &out)
         }
-        guard let (range, withScores) = rangeOptions(command, words, into: &out),
-            let members = unsafe lookSource(
-                words[stores ? 2 : 1], .sortedSet, context, into: &out)
+        var options: (range: SortedSetRange, withScores: Bool)?
+        if walk.range == nil {
+            options = rangeOptions(command, words, into: &out)
+            if options == nil { return true }
+        }
+        guard
+            let members = unsafe lookSource(words[stores ? 2 : 1], .sortedSet, context, into: &out)
         else { return true }
-        let ranks = range.ranks(in: members)
+        if let (range, withScores) = options {
+            walk.range = (range.ranks(in: members), range.isReversed, withScores)
+        }
+        guard let (ranks, isReversed, withScores) = walk.range else { return true }
         guard stores else {
-            return writeMembers(
-                &walk, members, ranks, range.isReversed, withScores, into: &out)
+            return writeMembers(&walk, members, ranks, isReversed, withScores, into: &out)
         }
         beginGathering(&walk, .sortedSet)
         let resp = unsafe resp
@@ -248,13 +254,15 @@ extension Shard {
             case .zremrangebyscore: (.score, .zremrangebyscore)
             default: (.name, .zremrangebylex)
             }
-        guard let range = unsafe range(kind, words[2], words[3], into: &out),
-            let members = unsafe lookMembers(words[1], .sortedSet, context, into: &out)
-        else { return true }
+        var bounds: SortedSetRange?
         if !walk.hasBegun {
             walk.hasBegun = true
-            walk.removed = range.ranks(in: members)
+            bounds = unsafe range(kind, words[2], words[3], into: &out)
+            if bounds == nil { return true }
         }
+        guard let members = unsafe lookMembers(words[1], .sortedSet, context, into: &out)
+        else { return true }
+        if let bounds { walk.removed = bounds.ranks(in: members) }
         // The collection may have expired since the last step.
         let ranks = walk.removed.clamped(to: 0..<members.count)
         if walk.isSliced {

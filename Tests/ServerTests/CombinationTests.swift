@@ -1,0 +1,85 @@
+import Glibc
+import TestClient
+import Testing
+
+/// A union or a difference keeps its keys locked. So it must take no longer than its data needs.
+@Suite struct `Unions and differences of many keys` {
+    private let shape = NodeShape(io: .epoll, shards: 1)
+
+    private func add(_ range: Range<Int>, to key: String, _ redis: RESPCaller) throws {
+        #expect(try redis.ask(["SADD", key] + range.map { "m\($0)" }) == "\(range.count)")
+    }
+
+    @Test func `missing keys add no steps to a difference`() throws {
+        let server = try shape.start()
+        let redis = try RESPCaller(server)
+        try add(0..<3000, to: "s", redis)
+        let missing = (0..<500).map { "missing\($0)" }
+        #expect(try redis.ask(["SDIFFSTORE", "d", "s"] + missing) == "3000")
+        #expect(try redis.ask(["ZDIFFSTORE", "d", "501", "s"] + missing) == "3000")
+        #expect(try LongMemberTests.steps(server, awaiting: 2) < 40)
+    }
+
+    @Test(arguments: [100, 3000])
+    func `many small sets are subtracted in few steps`(_ count: Int) throws {
+        let server = try shape.start()
+        let redis = try RESPCaller(server)
+        try add(0..<count, to: "s", redis)
+        _ = try redis.ask(["ZADD", "z"] + (0..<count).flatMap { ["\(-$0)", "m\($0)"] })
+        let small = (0..<40).map { "small\($0)" }
+        for (number, key) in small.enumerated() {
+            _ = try redis.ask("SADD", key, "m\(number)", "m\(number + 1)", "elsewhere")
+        }
+        let left = LongMemberTests.names(41..<count)
+        #expect(LongMemberTests.members(try redis.ask(["SDIFF", "s"] + small)) == left)
+        #expect(try redis.ask(["ZDIFFSTORE", "d", "41", "z"] + small) == "\(left.count)")
+        #expect(try redis.ask("ZRANGE", "d", "-1", "-1", "WITHSCORES") == "[m41 -41]")
+        #expect(try LongMemberTests.steps(server) < 60)
+    }
+
+    @Test func `an empty source keeps the weights of the others in place`() throws {
+        let server = try shape.start()
+        let redis = try RESPCaller(server)
+        try add(0..<1000, to: "s", redis)
+        #expect(try redis.ask("ZUNIONSTORE", "d", "2", "none", "s", "WEIGHTS", "5", "7") == "1000")
+        #expect(try redis.ask("ZCOUNT", "d", "7", "7") == "1000")
+    }
+
+    @Test func `repeated options add no steps to an intersection`() throws {
+        let server = try shape.start()
+        let redis = try RESPCaller(server)
+        try add(0..<3000, to: "s", redis)
+        let options = repeatElement(["WEIGHTS", "2"], count: 1000).joined()
+        #expect(try redis.ask(["ZINTERSTORE", "d", "1", "s"] + options) == "3000")
+        #expect(try LongMemberTests.steps(server, awaiting: 2) < 20)
+    }
+
+    @Test func `a user who may not write the target is refused before the work begins`() throws {
+        let node = try TableNode(shape)
+        let (alice, bob) = (try node.asAliceOverRESP(), try node.asBobOverRESP())
+        #expect(try alice.ask("SET", "hers", "1") == "OK")
+        try add(0..<3000, to: "his", bob)
+        #expect(try bob.ask("SUNIONSTORE", "hers", "his").hasPrefix("-NOPERM"))
+        #expect(try bob.ask("PING") == "PONG")
+        #expect(try LongMemberTests.steps(node.server) == 0)
+    }
+
+    @Test func `one user's long commands do not keep another user's waiting`() throws {
+        let node = try TableNode(shape)
+        let (admin, bob) = (try node.asAdminOverRESP(), try node.asBobOverRESP())
+        let alices = try (0..<5).map { _ in try node.asAliceOverRESP() }
+        for (number, alice) in alices.enumerated() { try add(0..<1000, to: "s\(number)", alice) }
+        try add(0..<1000, to: "his", bob)
+        #expect(try admin.ask("CONFIG", "SET", "notify-keyspace-events", "Ez") == "OK")
+        _ = try admin.ask("SUBSCRIBE", "__keyevent@0__:zunionstore")
+        // All commands arrive in one turn, Bob's last.
+        node.server.signal(SIGSTOP)
+        for (number, alice) in alices.enumerated() {
+            try alice.say(
+                ["ZUNIONSTORE", "d\(number)", "4"] + repeatElement("s\(number)", count: 4))
+        }
+        try bob.say("ZUNIONSTORE", "first", "1", "his")
+        node.server.signal(SIGCONT)
+        #expect(RESPCaller.text(try admin.hear()).hasSuffix(" first]"))
+    }
+}
