@@ -37,6 +37,32 @@ import Testing
         #expect(try LongMemberTests.steps(server) < 60)
     }
 
+    @Test func `long members are not looked up in every set within one step`() throws {
+        let server = try shape.start()
+        let redis = try RESPCaller(server)
+        let fill = """
+            for i = 1, 10 do redis.call('SADD', 'long', i .. ('a'):rep(20000)) end
+            for set = 1, 160 do
+              for i = 1, 10 do redis.call('SADD', 's' .. set, i .. ('b'):rep(20000)) end
+            end
+            """
+        _ = try redis.ask("EVAL", fill, "0")
+        #expect(try redis.ask(["SDIFFSTORE", "d", "long"] + (1...160).map { "s\($0)" }) == "10")
+        #expect(try LongMemberTests.steps(server, awaiting: 10) >= 10)
+    }
+
+    @Test func `sources that expire one after another do not keep a union's keys locked`() throws {
+        let server = try shape.start()
+        let redis = try RESPCaller(server)
+        try add(0..<4000, to: "s", redis)
+        let keys = (1...1000).map { "e\($0)" } + repeatElement("s", count: 20)
+        let fill =
+            "for i = 1, 1000 do redis.call('SADD', 'e' .. i, i) redis.call('PEXPIRE', 'e' .. i, i * 20) end"
+        _ = try redis.ask("EVAL", fill, "0")
+        #expect(try redis.ask(["ZUNIONSTORE", "d", "1020"] + keys).hasSuffix("try again"))
+        #expect(try redis.ask("EXISTS", "d") == "0")
+    }
+
     @Test func `an empty source keeps the weights of the others in place`() throws {
         let server = try shape.start()
         let redis = try RESPCaller(server)

@@ -17,6 +17,8 @@ import Wire
         case whole
         /// The command's client has disconnected.
         case abandoned
+        /// The command's keys have changed too often.
+        case overtaken
     }
 
     let head: Message.Command
@@ -33,6 +35,8 @@ import Wire
     var presentKeys: [Int] = []
     /// The last changes of those keys at that time, as one number.
     var seen: UInt64 = 0
+    /// How often the command has begun, including the first time.
+    var beginnings = 0
     /// The members that the command has collected so far. During a step they are in
     /// `RESPState.members`.
     var gathered = MemberBuffer()
@@ -81,10 +85,10 @@ import Wire
     /// The command's writes need a transaction of their own, and it has not begun.
     var mustBeginWriting: Bool { head.facts.changesInSlices && hold != 0 && !isWriting }
 
-    /// The command will store a result, but so far it only reads. A snapshot does not wait for it.
-    var isGathering: Bool {
+    /// Whether the next step may write. A command that stores a result only reads while it gathers.
+    var isReadyToWrite: Bool {
         guard case .members(let walk) = work else { return false }
-        return head.facts.storesResult && !walk.isGathered
+        return !head.facts.storesResult || walk.isGathered
     }
 }
 
@@ -113,6 +117,9 @@ extension Shard {
     /// Extra slots, one for each user who has no running command. They keep one user from delaying
     /// all others.
     private static var extraSlotsMax: Int { 4 }
+    /// How often a command with several keys may begin. Otherwise sources that expire one after
+    /// another would keep all its keys locked.
+    private static var beginningsMax: Int { 4 }
 
     // MARK: How long
 
@@ -358,9 +365,12 @@ extension Shard {
         if case .members(let walk) = unsafe long.pointee.work, !walk.isChanging,
             unsafe hasChanged(long)
         {
-            unsafe long.pointee.work = .members(MembersWalk())
+            unsafe long.pointee.beginnings += 1
+            let givesUp =
+                unsafe !head.facts.hasOneKey && long.pointee.beginnings > Self.beginningsMax
+            unsafe long.pointee.work = givesUp ? .overtaken : .members(MembersWalk())
         }
-        if unsafe long.pointee.mustBeginWriting, unsafe !long.pointee.isGathering {
+        if unsafe long.pointee.mustBeginWriting, unsafe long.pointee.isReadyToWrite {
             // The write may have to wait for a snapshot to end.
             guard beginWriting(unsafe long.pointee.hold) else { return false }
             unsafe long.pointee.isWriting = true
@@ -409,6 +419,10 @@ extension Shard {
             unsafe execute(head.facts, words, head.context, into: &long.pointee.out)
             isDone = true
             isCounted = true
+        case .overtaken:
+            unsafe long.pointee.out.error(
+                "ERR the command's keys keep expiring or being evicted while it runs: try again")
+            isDone = true
         case .abandoned:
             unsafe long.pointee.out.removeAll()
             unsafe long.pointee.out.error(

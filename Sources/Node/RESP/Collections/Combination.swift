@@ -58,11 +58,16 @@ final class Combination {
         self.places = kept.map { places[$0] }
         self.options = options
         guard operation == .difference, sources.count - 1 > Self.searchedSetsMax else { return }
-        let lookups = sources[0].count * (sources.count - 1)
+        let lookups = Self.lookupCost(of: sources[0]) * (sources.count - 1)
         // A mark costs about two lookups.
-        if 2 * sources.dropFirst().reduce(0, { $0 + $1.count }) < lookups {
+        if 2 * sources.dropFirst().reduce(0, { $0 + Self.lookupCost(of: $1) }) < lookups {
             excluded = Array(repeating: 0, count: sources[0].count / 64 + 1)
         }
+    }
+
+    /// The cost of looking up each member once. Hashing 256 bytes costs about one more lookup.
+    private static func lookupCost(of members: Members) -> Int {
+        members.count + members.bytes / 256
     }
 
     /// Whether each member that is visited may be looked up in every source.
@@ -74,8 +79,13 @@ final class Combination {
     {
         let (first, others) = (sources[0], Array(sources.dropFirst()))
         if excluded.isEmpty {
-            return walk.next(0..<first.count, of: first) { member in
-                for other in others where unsafe other.contains(member.name) { return }
+            // Every lookup hashes the name again, so a step with many sources takes fewer bytes.
+            let bytesMax = MembersWalk.stepBytesMax / max(1, others.count / Self.searchedSetsMax)
+            return walk.next(0..<first.count, of: first, toBytes: bytesMax) { member in
+                for other in others
+                where unsafe member.name.count <= other.bytes && other.contains(member.name) {
+                    return
+                }
                 body(member)
             }
         }

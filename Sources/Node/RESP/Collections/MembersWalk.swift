@@ -48,17 +48,17 @@ struct MembersWalk {
     /// Passes the next members in a range of ranks to `body`. True: these were the last.
     mutating func next(
         _ ranks: Range<Int>, of members: Members, isReversed: Bool = false,
-        _ body: (Member) -> Void
+        toBytes bytesMax: Int = stepBytesMax, _ body: (Member) -> Void
     ) -> Bool {
-        guard limitsBytes, members.bytes > Self.stepBytesMax else {
+        guard limitsBytes, members.bytes > bytesMax else {
             let (part, isLast) = next(ranks, isReversed: isReversed)
             members.each(part, isReversed: isReversed, body)
             return isLast
         }
         steps = min(steps, Self.measuredMembersMax)
         let (count, bytes) = lookAhead(
-            ranks, of: members, isReversed: isReversed, toBytes: Self.stepBytesMax, body)
-        if bytes >= Self.stepBytesMax { steps = count }
+            ranks, of: members, isReversed: isReversed, toBytes: bytesMax, body)
+        if bytes >= bytesMax { steps = count }
         return next(ranks, isReversed: isReversed).isLast
     }
 
