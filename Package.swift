@@ -24,6 +24,11 @@ let testing: [SwiftSetting] = [
 /// For modules that run at start, or do work that takes far longer than its own code: small is better.
 let small = strict + [.unsafeFlags(["-Osize"], .when(configuration: .release))]
 
+/// For modules that touch every byte of a request. Unoptimised, they take much of the tests' time.
+/// Assertions and bounds checks stay on. Use `strict` instead to step through one in a debugger.
+let alwaysOptimised =
+    strict + [.unsafeFlags(["-O", "-assert-config", "Debug"], .when(configuration: .debug))]
+
 let package = Package(
     name: "needletail",
     products: [
@@ -57,12 +62,12 @@ let package = Package(
                 "HTTP/README.md", "JSON/README.md", "RESP/README.md", "RESP/Commands/README.md",
                 "WebSocket/README.md",
             ],
-            swiftSettings: strict),
+            swiftSettings: alwaysOptimised),
         .target(name: "CKeyspace"),
         .target(
             name: "Keyspace", dependencies: ["Invariant", "CKeyspace"],
             exclude: ["README.md", "Collections/README.md"],
-            swiftSettings: strict),
+            swiftSettings: alwaysOptimised),
         .target(name: "CJournal"),
         .target(
             name: "Journal", dependencies: ["Invariant", "Keyspace", "CJournal", "CZstd"],
