@@ -31,7 +31,9 @@ class Node:
         with open(self.log_path, "ab") as log_file:
             self.process = subprocess.Popen(
                 words, stdin=subprocess.DEVNULL, stdout=log_file, stderr=log_file,
-                env={"PATH": os.environ["PATH"], "NEEDLETAIL_SIGNUP": "open", **(env or {})})
+                # A node does not free its memory when it ends. A sanitizer would report that as a leak.
+                env={"PATH": os.environ["PATH"], "NEEDLETAIL_SIGNUP": "open", "ASAN_OPTIONS": "detect_leaks=0",
+                     **(env or {})})
         self.port = None
 
     def log(self):

@@ -115,8 +115,6 @@ class Battle:
 
     def start(self):
         environment = {"ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_CLIENT_MEMORY": str(CLIENT_MEMORY_BYTES)}
-        if self.has_sanitizer:
-            environment["ASAN_OPTIONS"] = "detect_leaks=0"
         self.node = Node(self.binary, self.directory, *self.options, env=environment).wait_ready()
 
     def set_the_scene(self):
