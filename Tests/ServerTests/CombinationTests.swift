@@ -100,6 +100,7 @@ import Testing
         _ = try admin.ask("SUBSCRIBE", "__keyevent@0__:zunionstore")
         // All commands arrive in one turn, Bob's last.
         node.server.signal(SIGSTOP)
+        try eventually { contents("/proc/\(node.server.pid)/stat")?.contains(") T ") == true }
         for (number, alice) in alices.enumerated() {
             try alice.say(
                 ["ZUNIONSTORE", "d\(number)", "4"] + repeatElement("s\(number)", count: 4))

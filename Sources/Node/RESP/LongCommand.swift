@@ -117,7 +117,7 @@ extension Shard {
     /// Extra slots, one for each user who has no running command. They keep one user from delaying
     /// all others.
     private static var extraSlotsMax: Int { 4 }
-    /// How often a command with several keys may begin. Otherwise sources that expire one after
+    /// How often a union and its like may begin. Otherwise sources that expire one after
     /// another would keep all its keys locked.
     private static var beginningsMax: Int { 4 }
 
@@ -367,7 +367,7 @@ extension Shard {
         {
             unsafe long.pointee.beginnings += 1
             let givesUp =
-                unsafe !head.facts.hasOneKey && long.pointee.beginnings > Self.beginningsMax
+                unsafe walk.combination != nil && long.pointee.beginnings > Self.beginningsMax
             unsafe long.pointee.work = givesUp ? .overtaken : .members(MembersWalk())
         }
         if unsafe long.pointee.mustBeginWriting, unsafe long.pointee.isReadyToWrite {
