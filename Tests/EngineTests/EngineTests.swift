@@ -217,7 +217,7 @@ private let hasEngine = ConditionTrait.enabled(
         try Data(own.certificate).write(to: URL(fileURLWithPath: folder + "/cert"))
         try Data(own.key).write(to: URL(fileURLWithPath: folder + "/key"))
         try Data(keys.authorityPEM).write(to: URL(fileURLWithPath: folder + "/ca"))
-        let port = try Engines.freePorts(1)[0]
+        let port = Engines.freePorts(1)[0]
         let text = """
             listen: "127.0.0.1:\(port)"
             jetstream { store_dir: "\(folder)/streams" }

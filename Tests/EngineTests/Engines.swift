@@ -29,7 +29,7 @@ final class Engines: @unchecked Sendable {
 
     init(_ count: Int) throws {
         folder = NSTemporaryDirectory() + "/engines-\(UInt64.random(in: 0 ... .max))"
-        let ports = try Self.freePorts(count)
+        let ports = Self.freePorts(count)
         let keys = ClusterKeys(secret: "a secret for some tests")
         try FileManager.default.createDirectory(
             atPath: folder, withIntermediateDirectories: true)
@@ -76,11 +76,14 @@ final class Engines: @unchecked Sendable {
         return keeper
     }
 
-    static func freePorts(_ count: Int) throws -> [UInt16] {
-        // All are held until the last is found, or one could be given twice.
-        let first = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
-        return try count == 1
-            ? [first.address.port] : freePorts(count - 1) + [first.address.port]
+    /// The ports lie below those that the kernel gives to other sockets. So they are still free
+    /// when the engines start.
+    static func freePorts(_ count: Int) -> [UInt16] {
+        let free = (UInt16(31_000)..<32_768).shuffled().lazy.filter {
+            (try? Listener.listen(on: .resolve(host: "127.0.0.1", port: $0))) != nil
+        }
+        var ports = free.makeIterator()
+        return (0..<count).compactMap { _ in ports.next() }
     }
 
     func newTicket() -> UInt64 {
@@ -108,10 +111,16 @@ final class Engines: @unchecked Sendable {
         }
     }
 
+    /// Restarts the engine meanwhile, as a node does. Another socket may have taken its client port.
     func hearConnected(_ index: Int) -> Bool {
-        hear(index) { event -> Bool? in
-            if case .connected = event { true } else { nil }
-        } ?? false
+        for _ in 0..<30 {
+            let isConnected = hear(index, for: 1) { event -> Bool? in
+                if case .connected = event { true } else { nil }
+            }
+            if isConnected == true { return true }
+            if !keepers[index].isRunning, let line = tend(index) { print(line) }
+        }
+        return false
     }
 
     /// The failure, if any, once an errand is done.
