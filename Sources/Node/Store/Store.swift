@@ -1,9 +1,12 @@
 import Keyspace
 import Machine
+import Synchronization
 
 /// The records of one shard, the log that makes changes durable, and the commit point: the moment
 /// from which a change may be revealed.
 @safe struct Store: ~Copyable {
+    /// An atomic cannot move, so `Store` is passed by address. See docs/compiler-workarounds.md.
+    private let pinned = Atomic(false)
     var keyspace: Keyspace
     /// The keyspace has more upkeep to do in the next turn.
     var hasUpkeep = false

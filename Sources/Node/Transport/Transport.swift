@@ -1,12 +1,15 @@
 import Compression
 import Keyspace
 import Machine
+import Synchronization
 
 /// Sockets and the bytes that flow through them: the driver, a slot for each connection, deadlines,
 /// input that no protocol has consumed yet, and output that has not been sent yet.
 ///
 /// It knows nothing of what the bytes mean. The shard serves the protocols.
 @safe struct Transport: ~Copyable {
+    /// An atomic cannot move, so `Shard` is passed by address. See docs/compiler-workarounds.md.
+    private let pinned = Atomic(false)
     let driver: Driver
     let connections: UnsafeMutablePointer<Connection>
     let slotCount: Int
