@@ -29,6 +29,14 @@ let small = strict + [.unsafeFlags(["-Osize"], .when(configuration: .release))]
 let alwaysOptimised =
     strict + [.unsafeFlags(["-O", "-assert-config", "Debug"], .when(configuration: .debug))]
 
+/// Tests of the real binary over real sockets. There are four such targets, because the compiler reads
+/// all files of a target for each file that it compiles.
+func serverTests(_ name: String, also: [Target.Dependency] = []) -> Target {
+    .testTarget(
+        name: name, dependencies: ["TestClient", "Wire", "needletail", "leash"] + also,
+        swiftSettings: testing)
+}
+
 let package = Package(
     name: "needletail",
     products: [
@@ -150,9 +158,12 @@ let package = Package(
         .executableTarget(
             name: "crash-probe", dependencies: ["CMachine", "Machine"], path: "Tests/CrashProbe",
             swiftSettings: strict),
+        .executableTarget(
+            name: "write-pages", dependencies: ["Options", "Wire", "Reference"],
+            path: "Tests/Support/write-pages", swiftSettings: testing),
         .executableTarget(name: "leash", path: "Tests/Support/leash"),
         .target(
-            name: "TestClient", dependencies: ["COpenSSL", "CNghttp2", "CZlib", "CZstd"],
+            name: "TestClient", dependencies: ["Wire", "COpenSSL", "CNghttp2", "CZlib", "CZstd"],
             path: "Tests/TestClient",
             exclude: ["README.md"],
             // Optimised in debug builds too: it hears every byte of the black-box tests.
@@ -166,7 +177,8 @@ let package = Package(
             name: "FaultyServer", dependencies: ["Machine", "CMachine"],
             path: "Tests/FaultyServer", swiftSettings: testing),
         .testTarget(
-            name: "BenchTests", dependencies: ["Bench", "FaultyServer"], swiftSettings: testing),
+            name: "BenchTests", dependencies: ["Bench", "FaultyServer", "TestClient"],
+            swiftSettings: testing),
         .testTarget(
             name: "MachineTests", dependencies: ["Machine", "crash-probe"], swiftSettings: testing),
         .testTarget(name: "WireTests", dependencies: ["Wire"], swiftSettings: testing),
@@ -201,14 +213,17 @@ let package = Package(
             dependencies: ["CLI", "Wire", "TestClient", "leash", "needletail", "needletail-cli"],
             swiftSettings: testing),
         .testTarget(
-            name: "TidyTests", dependencies: ["Options", "Wire", "Reference"],
+            name: "TidyTests", dependencies: ["write-pages"],
             swiftSettings: testing),
-        .testTarget(
-            name: "ServerTests",
-            dependencies: [
-                "TestClient", "Wire", "Node", "COpenSSL", "CNghttp2", "needletail", "leash",
-            ],
-            exclude: ["README.md"],
-            swiftSettings: testing),
+        serverTests("HTTPServerTests", also: ["COpenSSL", "CNghttp2"]),
+        serverTests("RedisServerTests"),
+        serverTests("LiveServerTests"),
+        serverTests("NodeServerTests", also: ["Node"]),
     ]
 )
+
+// `./dev test FILTER` names the test targets that it needs, so that the others are not built.
+if let names = Context.environment["NEEDLETAIL_TEST_TARGETS"], !names.isEmpty {
+    let wanted = names.split(separator: ",").map(String.init)
+    package.targets.removeAll { $0.isTest && !wanted.contains($0.name) }
+}

@@ -1,6 +1,8 @@
 import FaultyServer
-import Synchronization
 import Testing
+
+import func TestClient.inOneOfSeveralTries
+import func TestClient.requireInTime
 
 @testable import Bench
 
@@ -55,6 +57,7 @@ import Testing
             faults.unansweredEvery = 100
             let (report, injected) = try run(
                 "get --requests 1000 --connections 4 --timeout 300ms", faults)
+            try requireInTime(report.figure("timed_out") ?? 0 <= 10)
             #expect(injected.unanswered == 10)
             #expect(report.figure("timed_out") == 10)
             #expect(report.figure("replies_2xx") == 990)
@@ -89,10 +92,10 @@ import Testing
             let latency = try #require(report.latency("latency"))
             #expect(latency.minimum >= 5_000_000)
             #expect(latency["p50"]! >= 5_000_000)
-            #expect(latency["p50"]! < 15_000_000)
+            try requireInTime(latency["p50"]! < 15_000_000)
             // Nine of ten are short; the tenth begins just past p90.
             #expect(latency["p99"]! >= 40_000_000 * 99 / 100)
-            #expect(latency.maximum < 200_000_000)
+            try requireInTime(latency.maximum < 200_000_000)
         }
     }
 
@@ -108,8 +111,8 @@ import Testing
             let hidden = try #require(closed.latency("latency"))
             let shown = try #require(open.latency("latency"))
             // Both met it; in the closed loop it is eight of thousands, in the open one a tenth.
-            #expect(hidden.maximum >= 90_000_000)
-            #expect(hidden["p99"]! < 60_000_000)
+            // A client that stalls misses the start of the server's stall.
+            try requireInTime(hidden.maximum >= 90_000_000 && hidden["p99"]! < 60_000_000)
             #expect(shown["p99"]! > 70_000_000)
             #expect(shown.count == 1000)
         }
@@ -194,6 +197,7 @@ import Testing
             faults.heldMs = 200
             let (report, injected) = try run(
                 push + "--duration 2s --rate 3 --listeners 5 --stale 120ms", faults)
+            try requireInTime(report.figure("stale") ?? 0 <= 10)
             #expect(injected.held == 2)
             #expect(report.figure("stale") == 10)
             #expect(report.figure("missed") == 0)
@@ -309,8 +313,8 @@ import Testing
             let (report, _) = try run(
                 push + "--duration 1s --rate 20 --listeners 2 --connections 1 --stale 60s", faults)
             // Every second event is left out, so a change is 50 ms old when the next one is heard.
+            try requireInTime((report.latency("delivery")?["p50"] ?? 0) < 40_000_000)
             #expect((report.latency("behind")?["p50"] ?? 0) >= 49_000_000)
-            #expect((report.latency("delivery")?["p50"] ?? 0) < 40_000_000)
         }
     }
 
@@ -318,6 +322,7 @@ import Testing
         try inOneOfSeveralTries {
             let (report, _) = try run("hold --listeners 40 --duration 200ms --warmup 0", Faults())
             #expect(report.figure("streams") == 40)
+            try requireInTime(report.figure("comments") ?? 0 >= 40)
             #expect(report.figure("comments") == 40)
             #expect(report.figure("stream_disconnects") == nil)
         }
@@ -347,21 +352,4 @@ import Testing
         calm.judge(busiest: 0.5, figures: ThreadFigures(), isOpen: false)
         #expect(calm.cautions.isEmpty)
     }
-}
-
-/// Repeats a test that a stall of this process can spoil. Only the last try can fail the test.
-///
-/// This is for claims about time that a fault breaks in every try. It would hide a race.
-private func inOneOfSeveralTries(_ body: () throws -> Void) throws {
-    for _ in 0..<4 {
-        let hasFailed = Atomic(false)
-        try withKnownIssue("the machine may have stalled", isIntermittent: true) {
-            try body()
-        } matching: { _ in
-            hasFailed.store(true, ordering: .sequentiallyConsistent)
-            return true
-        }
-        if !hasFailed.load(ordering: .sequentiallyConsistent) { return }
-    }
-    try body()
 }

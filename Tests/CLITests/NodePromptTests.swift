@@ -142,9 +142,8 @@ import Testing
 
         """
 
-    @Test func `replies are redis-cli's to the byte`() throws {
+    @Test(.needsRedis) func `replies are redis-cli's to the byte`() throws {
         let redisCLI = "/usr/bin/redis-cli"
-        guard access(redisCLI, X_OK) == 0 else { return }
         for options in [[], ["--no-raw"], ["--csv"], ["-3"], ["-3", "--no-raw"], ["-3", "--csv"]] {
             let theirs = try run(options, input: Self.script, program: redisCLI)
             let ours = try run(options, input: Self.script)

@@ -4,7 +4,7 @@ import Testing
 
 @testable import CLI
 
-@Suite("needletail-cli on a terminal", .enabled(if: RedisServer.binary != nil))
+@Suite("needletail-cli on a terminal", .needsRedis)
 struct TerminalTests {
     private let redis: RedisServer
     private let history: String
@@ -159,7 +159,6 @@ struct TerminalTests {
 
     @Test func `replies are redis-cli's to the byte`() throws {
         let redisCLI = "/usr/bin/redis-cli"
-        guard access(redisCLI, X_OK) == 0 else { return }
         let script = """
             SET a "hello\\nworld\\x01\\xff"
             GET a

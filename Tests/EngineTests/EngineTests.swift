@@ -4,7 +4,7 @@ import Foundation
 import Testing
 
 private let hasEngine = ConditionTrait.enabled(
-    if: Engines.binary != nil, "nats-server is not here: ./dev test fetches it")
+    if: Engines.binary != nil, "needs nats-server: ./dev engine")
 
 @Suite("Real engines", .serialized, hasEngine) struct EngineTests {
     /// More than one read gives.

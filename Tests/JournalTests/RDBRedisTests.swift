@@ -4,7 +4,7 @@ import Testing
 @testable import Journal
 
 /// The same data on both sides of a file, with the real redis-server as the other side.
-@Suite("RDB files and redis-server", .enabled(if: RedisServer.binary != nil))
+@Suite("RDB files and redis-server", .needsRedis)
 struct RDBRedisTests {
     private func words(_ words: String...) -> [[UInt8]] { words.map { Array($0.utf8) } }
 

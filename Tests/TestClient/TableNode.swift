@@ -1,26 +1,27 @@
 import Glibc
 import Synchronization
-import TestClient
 import Testing
 
 /// What the tests of tables and accounts run on: each way to the kernel, on one shard and on two.
 /// On two, half of all keys belong to another shard than the connection that asks for them.
-struct NodeShape: CaseIterable, Hashable, Sendable, CustomTestStringConvertible {
-    var io: IODriver
-    var shards: Int
+public struct NodeShape: CaseIterable, Hashable, Sendable, CustomTestStringConvertible {
+    public var io: IODriver
+    public var shards: Int
 
-    static let allCases = IODriver.allCases.flatMap { io in
+    public init(io: IODriver, shards: Int) { (self.io, self.shards) = (io, shards) }
+
+    public static let allCases = IODriver.allCases.flatMap { io in
         [1, 2].map { NodeShape(io: io, shards: $0) }
     }
 
     /// Each of the four things once: for what takes long and is decided above the driver.
-    static let few = [NodeShape(io: .uring, shards: 1), NodeShape(io: .epoll, shards: 2)]
+    public static let few = [NodeShape(io: .uring, shards: 1), NodeShape(io: .epoll, shards: 2)]
 
-    var testDescription: String { "\(io.rawValue), \(shards) shards" }
+    public var testDescription: String { "\(io.rawValue), \(shards) shards" }
 
-    var options: [String] { ["--shards", "\(shards)"] }
+    public var options: [String] { ["--shards", "\(shards)"] }
 
-    func start(
+    public func start(
         _ options: [String] = [], directory: String? = nil, environment: [String] = []
     ) throws -> Server {
         try Server.start(
@@ -32,23 +33,23 @@ struct NodeShape: CaseIterable, Hashable, Sendable, CustomTestStringConvertible 
 /// password hash.
 ///
 /// One that crashed is not shared any further: only the test that did it fails for it.
-final class TableNode: @unchecked Sendable {
-    static let adminPassword = "the operator's"
+public final class TableNode: @unchecked Sendable {
+    public static let adminPassword = "the operator's"
     /// What an application's backend signs tokens with.
-    static let jwtSecret = "the secret of the application's backend"
+    public static let jwtSecret = "the secret of the application's backend"
 
-    let server: Server
-    let alice: String
-    let bob: String
-    let admin: String
+    public let server: Server
+    public let alice: String
+    public let bob: String
+    public let admin: String
     /// Tokens of an application: for the tables whose names begin with `sight`, for others, and without
     /// topics.
-    let device: String
-    let otherDevice: String
-    let backend: String
+    public let device: String
+    public let otherDevice: String
+    public let backend: String
 
     /// A node of one's own, for a test that changes the rules of the table `default`.
-    init(_ shape: NodeShape) throws {
+    public init(_ shape: NodeShape) throws {
         server = try shape.start(
             ["--scripts", "everyone"],
             environment: [
@@ -65,7 +66,7 @@ final class TableNode: @unchecked Sendable {
     private static let nodes = Guarded<[NodeShape: TableNode]>([:])
     private static let tables = Atomic<Int>(0)
 
-    static func shared(_ shape: NodeShape) throws -> TableNode {
+    public static func shared(_ shape: NodeShape) throws -> TableNode {
         try nodes.withLock { nodes in
             if let node = nodes[shape], node.server.answers { return node }
             if nodes.isEmpty { atexit { TableNode.nodes.withLock { $0.removeAll() } } }
@@ -76,58 +77,93 @@ final class TableNode: @unchecked Sendable {
     }
 
     /// The name of a table that no other test uses.
-    func table(_ about: String = "t") -> String {
+    public func table(_ about: String = "t") -> String {
         "\(about)-\(Self.tables.add(1, ordering: .relaxed).newValue)"
     }
 
-    func asAlice() throws -> Caller { Caller(try server.connect(), alice) }
-    func asBob() throws -> Caller { Caller(try server.connect(), bob) }
-    func asAdmin() throws -> Caller { Caller(try server.connect(), admin) }
-    func asStranger() throws -> Caller { Caller(try server.connect(), nil) }
+    public func asAlice() throws -> Caller { Caller(try server.connect(), alice) }
+    public func asBob() throws -> Caller { Caller(try server.connect(), bob) }
+    public func asAdmin() throws -> Caller { Caller(try server.connect(), admin) }
+    public func asStranger() throws -> Caller { Caller(try server.connect(), nil) }
+}
+
+extension TableNode {
+    public func asAliceOverRESP() throws -> RESPCaller { try overRESP("alice", "alice's secret") }
+    public func asBobOverRESP() throws -> RESPCaller { try overRESP("bob", "bob's secret") }
+    public func asAdminOverRESP() throws -> RESPCaller { try overRESP("admin", Self.adminPassword) }
+
+    private func overRESP(_ name: String, _ secret: String) throws -> RESPCaller {
+        let caller = try RESPCaller(server)
+        let answer = try caller.ask("AUTH", name, secret)
+        guard answer == "OK" else { throw StartError(description: "AUTH \(name): \(answer)") }
+        return caller
+    }
+
+    public func setRule(_ rule: String, _ table: String, _ kind: String = "read") throws {
+        expect(200, try asAdmin().say("PUT", "/\(table)", "{\"\(kind)\":\"\(rule)\"}"))
+    }
+
+    /// A stream of its own connection.
+    public func feed(
+        _ target: String, _ headers: String = "", version: String = "1.1"
+    ) throws -> Feed {
+        try Feed(try server.connect(), target, headers, version: version)
+    }
+
+    /// Waits until so many listen to a key: then what is written next is told to them.
+    public func listeners(_ count: Int, of target: String) throws -> Bool {
+        let asker = try asAlice()
+        return try becomes { try asker.get(target).text == "{\"count\":\(count)}" }
+    }
+
+    /// `/ws` on behalf of somebody.
+    public func socket(_ token: String?) throws -> Socket {
+        try server.socket("/ws", token.map { "Authorization: Bearer \($0)\r\n" } ?? "")
+    }
 }
 
 /// One connection, and on whose behalf it asks.
-final class Caller: Sendable {
-    let client: Client
-    let token: String?
+public final class Caller: Sendable {
+    public let client: Client
+    public let token: String?
 
-    init(_ client: Client, _ token: String?) {
+    public init(_ client: Client, _ token: String?) {
         self.client = client
         self.token = token
     }
 
     /// The field that says who asks, or nothing.
-    var credentials: String { token.map { "Authorization: Bearer \($0)\r\n" } ?? "" }
+    public var credentials: String { token.map { "Authorization: Bearer \($0)\r\n" } ?? "" }
 
-    func get(_ target: String, _ headers: String = "") throws -> Reply {
+    public func get(_ target: String, _ headers: String = "") throws -> Reply {
         try client.ask("GET", target, credentials + headers)
     }
 
-    func head(_ target: String, _ headers: String = "") throws -> Reply {
+    public func head(_ target: String, _ headers: String = "") throws -> Reply {
         try client.ask("HEAD", target, credentials + headers)
     }
 
     /// PUT of `{"value":…}`, or of another body.
-    func put(_ target: String, _ value: String, _ headers: String = "") throws -> Reply {
+    public func put(_ target: String, _ value: String, _ headers: String = "") throws -> Reply {
         try say("PUT", target, "{\"value\":\(value)}", headers)
     }
 
-    func patch(
+    public func patch(
         _ target: String, _ patch: String,
         _ headers: String = "Content-Type: application/merge-patch+json\r\n"
     ) throws -> Reply {
         try say("PATCH", target, patch, headers)
     }
 
-    func delete(_ target: String, _ headers: String = "") throws -> Reply {
+    public func delete(_ target: String, _ headers: String = "") throws -> Reply {
         try client.ask("DELETE", target, credentials + headers)
     }
 
-    func post(_ target: String, _ body: String, _ headers: String = "") throws -> Reply {
+    public func post(_ target: String, _ body: String, _ headers: String = "") throws -> Reply {
         try say("POST", target, body, headers)
     }
 
-    func say(
+    public func say(
         _ method: String, _ target: String, _ body: String, _ headers: String = ""
     ) throws -> Reply {
         try client.ask(method, target, credentials + headers, body: body)
@@ -136,7 +172,7 @@ final class Caller: Sendable {
 
 extension Server {
     /// A token as an application's backend makes one.
-    static func signed(_ subject: String, _ options: String...) throws -> String {
+    public static func signed(_ subject: String, _ options: String...) throws -> String {
         let made = try run(
             ["token", "--sub", subject] + options,
             environment: ["JWT_SECRET=\(TableNode.jwtSecret)"])
@@ -147,7 +183,7 @@ extension Server {
     }
 
     /// Logs in, or signs up where the name is new.
-    func token(_ user: String, _ secret: String) throws -> String {
+    public func token(_ user: String, _ secret: String) throws -> String {
         let reply = try login(user, secret)
         guard reply.status == 200, let token = reply.json?["token"]?.string else {
             throw StartError(
@@ -156,7 +192,7 @@ extension Server {
         return token
     }
 
-    func login(_ user: String, _ secret: String) throws -> Reply {
+    public func login(_ user: String, _ secret: String) throws -> Reply {
         // Hashes run at a low priority, so on a busy machine they wait for everything else.
         try connect().ask(
             "POST", "/auth/\(user)", body: "{\"secret\":\(JSON.quoted(secret))}",
@@ -165,7 +201,7 @@ extension Server {
 }
 
 /// Milliseconds since 1970.
-func wallClockMs() -> Int {
+public func wallClockMs() -> Int {
     var time = timespec()
     clock_gettime(CLOCK_REALTIME, &time)
     return time.tv_sec * 1000 + time.tv_nsec / 1_000_000
@@ -173,7 +209,7 @@ func wallClockMs() -> Int {
 
 /// Expects an answer of the status, and of an error its one sentence.
 @discardableResult
-func expect(
+public func expect(
     _ status: Int, _ reply: Reply, _ what: String = "",
     at place: SourceLocation = #_sourceLocation
 ) -> Reply {
@@ -181,7 +217,7 @@ func expect(
 }
 
 @discardableResult
-func expect(
+public func expect(
     _ statuses: [Int], _ reply: Reply, _ what: String = "",
     at place: SourceLocation = #_sourceLocation
 ) -> Reply {
@@ -198,7 +234,7 @@ func expect(
 }
 
 /// Expects a record of the value, as its text, and the version.
-func expectRecord(
+public func expectRecord(
     _ reply: Reply, _ value: String, version: Int? = nil, owner: String? = nil,
     at place: SourceLocation = #_sourceLocation
 ) {
@@ -212,12 +248,12 @@ func expectRecord(
 }
 
 /// Random numbers that a seed brings back: a failure names it.
-struct Dice {
+public struct Dice {
     private var state: UInt64
 
-    init(seed: UInt64) { state = seed &* 0x9E37_79B9_7F4A_7C15 | 1 }
+    public init(seed: UInt64) { state = seed &* 0x9E37_79B9_7F4A_7C15 | 1 }
 
-    mutating func roll(_ sides: Int) -> Int {
+    public mutating func roll(_ sides: Int) -> Int {
         state ^= state << 13
         state ^= state >> 7
         state ^= state << 17

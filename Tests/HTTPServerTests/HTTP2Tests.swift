@@ -185,7 +185,8 @@ import Testing
             _ = try becomes { try usedShare() > 0.75 }
             // The first answer may come while the pool is still filling.
             let shares = try (0..<10).map { _ in try usedShare() }
-            #expect(shares.allSatisfy { (0.75..<0.95).contains($0) }, "\(shares)")
+            #expect(shares.allSatisfy { $0 < 0.95 }, "\(shares)")
+            try requireInTime(shares.allSatisfy { $0 >= 0.75 })
             withExtendedLifetime(link) {}
         }
     }
@@ -207,9 +208,11 @@ import Testing
             for _ in 0..<25 {
                 link.http.ask("PUT", "/t/key/k", body: [], ends: false)
                 let bytes = rest + link.http.output()
-                try link.client.send(Array(bytes.dropLast()))
+                try within(ms: 800) {
+                    try link.client.send(Array(bytes.dropLast()))
+                    nap(ms: 100)
+                }
                 rest = bytes.suffix(1)
-                usleep(100_000)
             }
             try link.client.send(rest)
             #expect(try link.ask("GET", "/health").status == "200")

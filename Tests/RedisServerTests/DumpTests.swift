@@ -3,7 +3,7 @@ import TestClient
 import Testing
 
 /// Data on its way from redis-server into a node and back, through files.
-@Suite("Dumps of Redis", .enabled(if: RedisServer.binary != nil)) struct DumpTests {
+@Suite("Dumps of Redis", .needsRedis) struct DumpTests {
     private func words(_ line: String) -> [[UInt8]] {
         line.split(separator: " ").map { Array($0.utf8) }
     }

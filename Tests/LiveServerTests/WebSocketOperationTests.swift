@@ -1,13 +1,6 @@
 import TestClient
 import Testing
 
-/// `/ws` on behalf of somebody.
-extension TableNode {
-    func socket(_ token: String?) throws -> Socket {
-        try server.socket("/ws", token.map { "Authorization: Bearer \($0)\r\n" } ?? "")
-    }
-}
-
 @Suite struct `Operations on a WebSocket` {
     @Test(arguments: NodeShape.allCases)
     func `records are written, read and deleted as over HTTP`(_ shape: NodeShape) throws {

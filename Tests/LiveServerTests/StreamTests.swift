@@ -2,21 +2,6 @@ import Glibc
 import TestClient
 import Testing
 
-extension TableNode {
-    /// A stream of its own connection.
-    func feed(
-        _ target: String, _ headers: String = "", version: String = "1.1"
-    ) throws -> Feed {
-        try Feed(try server.connect(), target, headers, version: version)
-    }
-
-    /// Waits until so many listen to a key: then what is written next is told to them.
-    func listeners(_ count: Int, of target: String) throws -> Bool {
-        let asker = try asAlice()
-        return try becomes { try asker.get(target).text == "{\"count\":\(count)}" }
-    }
-}
-
 @Suite(.serialized) struct `Live updates` {
     @Test(arguments: NodeShape.allCases)
     func `a listener is told the present record, then every change`(_ shape: NodeShape) throws {
@@ -203,7 +188,7 @@ extension TableNode {
                     while count < long.utf8.count { count += try feed.client.drop() }
                 }
             }
-            #expect(taken < .seconds(1))
+            try requireInTime(taken < .seconds(1))
         }
     }
 

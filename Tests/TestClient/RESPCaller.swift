@@ -1,33 +1,32 @@
 import Glibc
-import TestClient
 import Wire
 
 /// One connection that speaks RESP.
-final class RESPCaller: @unchecked Sendable {
-    let client: Client
+public final class RESPCaller: @unchecked Sendable {
+    public let client: Client
     private var parser = RESPReplyParser()
 
-    init(_ server: Server) throws { client = try server.connect() }
+    public init(_ server: Server) throws { client = try server.connect() }
 
-    init(port: UInt16) throws { client = try Client(port: port) }
+    public init(port: UInt16) throws { client = try Client(port: port) }
 
-    struct Silence: Error {}
-    struct Nonsense: Error { let sentence: String }
+    public struct Silence: Error { public init() {} }
+    public struct Nonsense: Error { let sentence: String }
 
-    static func bytes(_ words: [[UInt8]]) -> [UInt8] {
+    public static func bytes(_ words: [[UInt8]]) -> [UInt8] {
         var bytes = Array("*\(words.count)\r\n".utf8)
         for word in words { bytes += Array("$\(word.count)\r\n".utf8) + word + [0x0D, 0x0A] }
         return bytes
     }
 
-    func say(_ words: String...) throws { try say(words) }
+    public func say(_ words: String...) throws { try say(words) }
 
-    func say(_ words: [String]) throws {
+    public func say(_ words: [String]) throws {
         try client.send(Self.bytes(words.map { Array($0.utf8) }))
     }
 
     /// The next reply, whatever it is.
-    func hear() throws -> RESPValue {
+    public func hear() throws -> RESPValue {
         while true {
             switch parser.next() {
             case .reply(let value): return value
@@ -42,7 +41,7 @@ final class RESPCaller: @unchecked Sendable {
     }
 
     /// Whether a reply has come already; it is taken.
-    func isHeardNow() throws -> Bool {
+    public func isHeardNow() throws -> Bool {
         while true {
             switch parser.next() {
             case .reply: return true
@@ -54,15 +53,15 @@ final class RESPCaller: @unchecked Sendable {
         }
     }
 
-    func ask(_ words: [String]) throws -> String {
+    public func ask(_ words: [String]) throws -> String {
         try client.send(Self.bytes(words.map { Array($0.utf8) }))
         return Self.text(try hear())
     }
 
-    func ask(_ words: String...) throws -> String { try ask(words) }
+    public func ask(_ words: String...) throws -> String { try ask(words) }
 
     /// A reply as `redis-cli` would show it on one line.
-    static func text(_ value: RESPValue) -> String {
+    public static func text(_ value: RESPValue) -> String {
         func string(_ bytes: [UInt8]) -> String { String(decoding: bytes, as: UTF8.self) }
         switch value {
         case .simple(let bytes), .bulk(let bytes), .bigNumber(let bytes), .verbatim(_, let bytes):

@@ -291,12 +291,16 @@ private func words(_ message: JSON) -> String {
             let server = try Server.start(io: io, ["--heartbeat", "200ms"])
             let deaf = try server.socket("/ws")
             let quiet = try server.socket("/t/subscribe/k")
-            #expect(try deaf.hear() == .ping([]))
-            #expect(try deaf.hear() == .ping([]))
             for _ in 0..<8 {
-                #expect(try quiet.hear() == .ping([]))
-                try quiet.client.send(Socket.frame(10))
+                let heard = try within(ms: 500) {
+                    let heard = try quiet.hear()
+                    try quiet.client.send(Socket.frame(10))
+                    return heard
+                }
+                #expect(heard == .ping([]))
             }
+            #expect(try deaf.hear() == .ping([]))
+            #expect(try deaf.hear() == .ping([]))
             #expect(deaf.client.ending().isOver)
             try quiet.client.send(Socket.close(1000))
             var heard = try quiet.hear()

@@ -7,46 +7,6 @@ import Wire
 /// replies is compared with redis-server in Tests/differential.
 @Suite("Hashes, sets and sorted sets over RESP and HTTP") struct CollectionTests {
     @Test(arguments: [1, 4])
-    func `commands about several keys work wherever the keys lie`(_ shards: Int) throws {
-        let server = try NodeShape(io: .uring, shards: shards).start()
-        let redis = try RESPCaller(server)
-        defer { withExtendedLifetime(server) {} }
-        for number in 0..<12 {
-            _ = try redis.ask("SADD", "set\(number)", "all", "own\(number)")
-            _ = try redis.ask("ZADD", "ranking\(number)", "\(number)", "all", "1", "own\(number)")
-        }
-        let sets = (0..<12).map { "set\($0)" }
-        #expect(try redis.ask(["SINTER"] + sets) == "[all]")
-        #expect(try redis.ask(["SINTERCARD", "12"] + sets) == "1")
-        #expect(try redis.ask(["SUNIONSTORE", "union"] + sets) == "13")
-        #expect(try redis.ask(["SUNION"] + sets).split(separator: " ").count == 13)
-        // A key that is named again changes a sum, and nothing else.
-        #expect(try redis.ask("SINTERCARD", "4", "set1", "set2", "set1", "set2") == "1")
-        #expect(try redis.ask("SDIFF", "set1", "set2", "set2", "none") == "[own1]")
-        #expect(try redis.ask("SDIFF", "set1", "set2", "set1") == "[]")
-        #expect(
-            try redis.ask("ZUNION", "3", "ranking1", "none", "ranking1", "WITHSCORES")
-                == "[all 2 own1 2]")
-        #expect(try redis.ask("SDIFF", "union", "set3", "none").split(separator: " ").count == 11)
-        let rankings = (0..<12).map { "ranking\($0)" }
-        #expect(try redis.ask(["ZINTER", "12"] + rankings + ["WITHSCORES"]) == "[all 66]")
-        #expect(try redis.ask(["ZUNIONSTORE", "sum", "12"] + rankings) == "13")
-        #expect(try redis.ask("ZREVRANGE", "sum", "0", "0", "WITHSCORES") == "[all 66]")
-        #expect(try redis.ask("ZREVRANK", "sum", "all", "WITHSCORE") == "[0 66]")
-        // A set counts as a sorted set, on another shard, too.
-        #expect(try redis.ask("ZINTER", "2", "set1", "ranking5", "WITHSCORES") == "[all 6]")
-        for number in 0..<12 {
-            #expect(try redis.ask("SMOVE", "set\(number)", "moved", "own\(number)") == "1")
-        }
-        #expect(try redis.ask("SCARD", "moved") == "12")
-        #expect(try redis.ask("ZRANGESTORE", "first", "sum", "0", "2") == "3")
-        #expect(
-            try redis.ask("ZMPOP", "3", "none", "neither", "first", "MIN", "COUNT", "9") != "nil")
-        _ = try redis.ask("SET", "text", "x")
-        #expect(try redis.ask("SUNION", "set1", "text").hasPrefix("-WRONGTYPE"))
-    }
-
-    @Test(arguments: [1, 4])
     func `a reply is refused before it takes more memory than clients have`(_ shards: Int) throws {
         let server = try NodeShape(io: .uring, shards: shards).start([
             "--client-memory", "16MiB", "--max-value", "2MiB",
@@ -114,15 +74,6 @@ import Wire
         #expect(
             try value("ranking")
                 == #"[{"member":"alice","score":1},{"member":"bob","score":2.5}]"#)
-    }
-
-    @Test func `RESTORE refuses a time to live that no clock reaches`() throws {
-        let server = try NodeShape(io: .uring, shards: 1).start()
-        let redis = try RESPCaller(server)
-        defer { withExtendedLifetime(server) {} }
-        #expect(
-            try redis.ask("RESTORE", "key", "9223372036854775807", "payload")
-                == "-ERR invalid expire time in 'restore' command")
     }
 
     // MARK: Waiting

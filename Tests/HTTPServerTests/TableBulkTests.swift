@@ -139,7 +139,10 @@ import Testing
         #expect(stored.text == "{\"stored\":1000}")
         let list = keys.reversed().map { "\"\($0)\"" }.joined(separator: ",")
         let fetched = try #require(try alice.post("/\(table)/keys", "[\(list)]").json)
-        guard case .object(let records) = fetched.kind else { return }
+        guard case .object(let records) = fetched.kind else {
+            Issue.record("not an object: \(fetched.text.prefix(200))")
+            return
+        }
         let byKey = Dictionary(uniqueKeysWithValues: records.map { ($0.name, $0.value) })
         for (number, key) in keys.enumerated() {
             #expect(byKey[key]?["value"]?["n"]?.int == number)

@@ -2,8 +2,7 @@ import Glibc
 import TestClient
 import Testing
 
-@Suite(.enabled(if: access(ServiceShape.enginePath, X_OK) == 0)) struct `The service on three nodes`
-{
+@Suite(.needsEngine) struct `The service on three nodes` {
     @Test(arguments: [false, true])
     func `keys, spaces and quotas hold on the others when one is killed`(usesPostgres: Bool) throws
     {

@@ -103,10 +103,16 @@ import Wire
                 "--resp", "0.0.0.0:0", "--header-timeout", "0.2", "--body-timeout", "0.2",
                 "--idle-timeout", "0.2",
             ])
+            func connect(_ port: UInt16, sending bytes: [UInt8]) throws -> RESPCaller {
+                try within(ms: 150) {
+                    let caller = try RESPCaller(port: port)
+                    try caller.client.send(bytes)
+                    return caller
+                }
+            }
             let half = Array("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\nx".utf8)
             for bytes in [Array("*".utf8), half, half + Array(repeating: 0x78, count: 9000)] {
-                let slow = try RESPCaller(server)
-                try slow.client.send(bytes)
+                let slow = try connect(server.port, sending: bytes)
                 #expect(
                     RESPCaller.text(try slow.hear()) == "-ERR The command took too long to arrive")
                 #expect(slow.client.ending().isOver, "after \(bytes.count) bytes")
@@ -114,12 +120,12 @@ import Wire
             let line = try #require(
                 server.log.split(separator: "\n").first { $0.contains("for RESP") })
             let port = try #require(line.split(separator: ":").last.flatMap { UInt16($0) })
-            let stranger = try RESPCaller(port: port)
-            #expect(try stranger.ask("GET", "k").hasPrefix("-DENIED "))
+            let stranger = try connect(port, sending: Array("GET k\r\n".utf8))
+            #expect(RESPCaller.text(try stranger.hear()).hasPrefix("-DENIED "))
             #expect(stranger.client.ending().isOver)
             // Who is served may be quiet for as long as they like: here three times the limit.
-            let known = try RESPCaller(server)
-            #expect(try known.ask("PING") == "PONG")
+            let known = try connect(server.port, sending: RESPCaller.bytes([Array("PING".utf8)]))
+            #expect(RESPCaller.text(try known.hear()) == "PONG")
             #expect(throws: (any Error).self) { try known.client.heard(withinMs: 600) }
             #expect(try known.ask("PING") == "PONG")
         }
@@ -146,18 +152,5 @@ import Wire
         }.map { names, row in
             names + Array(repeating: "x", count: max(0, abs(row.arity) - names.count))
         }
-    }
-}
-
-extension TableNode {
-    func asAliceOverRESP() throws -> RESPCaller { try overRESP("alice", "alice's secret") }
-    func asBobOverRESP() throws -> RESPCaller { try overRESP("bob", "bob's secret") }
-    func asAdminOverRESP() throws -> RESPCaller { try overRESP("admin", Self.adminPassword) }
-
-    private func overRESP(_ name: String, _ secret: String) throws -> RESPCaller {
-        let caller = try RESPCaller(server)
-        let answer = try caller.ask("AUTH", name, secret)
-        guard answer == "OK" else { throw StartError(description: "AUTH \(name): \(answer)") }
-        return caller
     }
 }

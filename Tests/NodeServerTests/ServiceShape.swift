@@ -17,10 +17,6 @@ struct ServiceShape: Hashable, Sendable, CustomTestStringConvertible {
                 node: NodeShape(io: .uring, shards: 2), usesPostgres: $0, isInCluster: true)
         }
 
-    static let enginePath =
-        "/" + #filePath.split(separator: "/").dropLast(3).joined(separator: "/")
-        + "/.build/engine/nats-server"
-
     var testDescription: String {
         node.testDescription + (usesPostgres ? ", PostgreSQL" : "")
             + (isInCluster ? ", two of three nodes" : "")

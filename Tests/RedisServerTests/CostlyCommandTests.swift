@@ -182,7 +182,11 @@ import Testing
         try inOneOfSeveralTries {
             let (runner, other) = (try RESPCaller(server), try RESPCaller(server))
             try runner.say("EVAL", script, "0")
-            #expect(becomes { (try? other.ask("SCRIPT", "KILL")) == "OK" })
+            try eventually {
+                if try other.ask("SCRIPT", "KILL") == "OK" { return true }
+                try requireInTime(!runner.isHeardNow())
+                return false
+            }
             #expect(RESPCaller.text(try runner.hear()).contains("killed"))
         }
     }

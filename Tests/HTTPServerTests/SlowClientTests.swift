@@ -69,8 +69,10 @@ import Testing
             let client = try server.connect()
             try client.send("POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 6000\r\n\r\n")
             for _ in 0..<15 {
-                try client.send([UInt8](repeating: 1, count: 400))
-                nap(ms: 100)
+                try within(ms: 400) {
+                    try client.send([UInt8](repeating: 1, count: 400))
+                    nap(ms: 100)
+                }
             }
             #expect(try client.reply().body.count == 6000)
         }
@@ -86,9 +88,12 @@ import Testing
             let client = try server.connect()
             try client.send("GET /health HT")
             for _ in 0..<10 {
-                nap(ms: 200)
-                try client.send("TP/1.1\r\nHost: t\r\n\r\nGET /health HT")
-                #expect(try client.reply().status == 200)
+                let reply = try within(ms: 900) {
+                    nap(ms: 200)
+                    try client.send("TP/1.1\r\nHost: t\r\n\r\nGET /health HT")
+                    return try client.reply()
+                }
+                #expect(reply.status == 200)
             }
         }
     }

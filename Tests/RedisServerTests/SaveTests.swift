@@ -55,7 +55,8 @@ import Wire
             _ = try LongMemberTests.steps(server, awaiting: 2)
             #expect(try redis.ask("BGREWRITEAOF").contains("started"))
             try eventually { try figure("aof_rewrites", "persistence", redis) == "1" }
-            #expect((try? storer.client.hears(withinMs: 1)) == nil, "the union has not ended")
+            // The union has not ended.
+            try requireInTime(!storer.isHeardNow())
         }
     }
 
@@ -292,7 +293,7 @@ import Wire
 }
 
 /// The same data on both sides of a file that a serving node wrote.
-@Suite("What a serving node saves, in Redis", .enabled(if: RedisServer.binary != nil))
+@Suite("What a serving node saves, in Redis", .needsRedis)
 struct SavedInRedisTests {
     private func words(_ text: [String]) -> [[UInt8]] { text.map { Array($0.utf8) } }
 

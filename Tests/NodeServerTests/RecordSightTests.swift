@@ -422,9 +422,3 @@ import Wire
         }
     }
 }
-
-extension TableNode {
-    func setRule(_ rule: String, _ table: String, _ kind: String = "read") throws {
-        expect(200, try asAdmin().say("PUT", "/\(table)", "{\"\(kind)\":\"\(rule)\"}"))
-    }
-}

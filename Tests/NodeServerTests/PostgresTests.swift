@@ -133,17 +133,23 @@ import Testing
         let postgres = try ServiceShape.postgres()
         let url = try postgres.makeDatabase()
         let server = try Self.start(url)
-        let ada = try Tenant("ada", on: server)
-        try postgres.ask("UPDATE needletail.api_keys SET expires_at = now() + '2 s'", in: url)
-        #expect(
-            try becomes {
-                try ada.caller(server).get("/apikeys").json?["api_keys"]?[0]?["expires_at"]?.int
-                    != nil
-            })
-        let redis = try RESPCaller(server)
-        // On a very busy machine the key has expired already.
-        guard try redis.ask("AUTH", ada.key) == "OK" else { return }
-        #expect(becomes(everyMs: 50) { (try? redis.ask("GET", "k")) != "nil" })
+        var tries = 0
+        try inOneOfSeveralTries {
+            tries += 1
+            let ada = try Tenant("ada\(tries)", on: server)
+            let redis = try RESPCaller(server)
+            let reply = try within(ms: 2000) {
+                try postgres.ask(
+                    "UPDATE needletail.api_keys SET expires_at = now() + '2 s'", in: url)
+                try eventually {
+                    let key = try ada.caller(server).get("/apikeys").json?["api_keys"]?[0]
+                    return key?["expires_at"]?.text ?? "null" != "null"
+                }
+                return try redis.ask("AUTH", ada.key)
+            }
+            try #require(reply == "OK")
+            #expect(becomes(everyMs: 50) { (try? redis.ask("GET", "k")) != "nil" })
+        }
     }
 
     @Test

@@ -147,7 +147,10 @@ import Testing
             expect(200, reply)
             let store = try #require(reply.json)
             #expect(store.names == sorted)
-            guard case .object(let records) = store.kind else { return }
+            guard case .object(let records) = store.kind else {
+                Issue.record("not an object: \(reply.text.prefix(200))")
+                return
+            }
             #expect(records.allSatisfy { $0.value["value"]?.string == text })
         }
         #expect(try alice.get("/\(table)/keys").json?.strings == sorted)

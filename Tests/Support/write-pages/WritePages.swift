@@ -1,0 +1,20 @@
+import Foundation
+import Options
+import Reference
+import Wire
+
+/// Writes the pages that are made from tables in the code. `./dev docs` runs it at the top of the tree.
+@main struct WritePages {
+    static let pages = [
+        ("docs/options.md", OptionsText.markdown), ("docs/commands.md", CommandsPage.markdown),
+        ("docs/http.md", HTTPPage.markdown), ("docs/openapi.json", OpenAPI.document),
+    ]
+
+    static func main() throws {
+        for (path, page) in pages where (try? String(contentsOfFile: path, encoding: .utf8)) != page
+        {
+            try page.write(toFile: path, atomically: true, encoding: .utf8)
+            print("wrote \(path)")
+        }
+    }
+}

@@ -1,0 +1,35 @@
+import Testing
+
+/// Bytes in which a piece out of place would show.
+public func noise(_ count: Int) -> [UInt8] {
+    [UInt8](unsafeUninitializedCapacity: count + 8) { bytes, filled in
+        var state: UInt64 = 0x9E37_79B9_7F4A_7C15
+        for at in stride(from: 0, to: count, by: 8) {
+            state ^= state << 13
+            state ^= state >> 7
+            state ^= state << 17
+            UnsafeMutableRawBufferPointer(bytes).storeBytes(
+                of: state, toByteOffset: at, as: UInt64.self)
+        }
+        filled = count
+    }
+}
+
+/// Compares without printing megabytes where they differ.
+public func expectSame(
+    _ got: [UInt8], _ sent: [UInt8], _ what: String, at place: SourceLocation = #_sourceLocation
+) {
+    if got == sent { return }
+    let index = zip(got, sent).enumerated().first { $0.element.0 != $0.element.1 }?.offset
+    Issue.record(
+        "\(what): \(got.count) of \(sent.count) bytes, the first wrong one at \(index ?? got.count)",
+        sourceLocation: place)
+}
+
+extension Client {
+    /// Sends on a thread of its own, so that an answer that begins early can't block both sides.
+    public func sendWhileHearing(_ bytes: [UInt8]) throws(ClientError) {
+        if bytes.count < 65536 { return try send(bytes) }
+        background { try? self.send(bytes, withinMs: 60_000) }
+    }
+}
