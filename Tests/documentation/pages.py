@@ -16,6 +16,8 @@ from place import Place
 ELSEWHERE = re.compile(
     r"^\s*(sudo |\./dev |docker |git |systemctl |apt(-get)? |dpkg |install |cd |bench-scripts|Tests/|deploy/|pip )")
 LIMIT = 20
+#: The result of a block whose program is not installed.
+LACKING = "skipped"
 
 
 #: How a proxy is started with a configuration, and where it then listens.
@@ -179,12 +181,12 @@ def run(top, name, verbose):
 def page(place, said, text):
     """A page has run when Chromium loaded all of it, and nothing in it failed."""
     if not shutil.which("chromium"):
-        yield None, f"{said}: there is no Chromium"
+        yield LACKING, f"{said}: needs Chromium"
         return
     try:
         from browser import Browser
     except ImportError:
-        yield None, f"{said}: no websockets for Python, which drives Chromium"
+        yield LACKING, f"{said}: needs websockets for Python, which drives Chromium"
         return
     with open(os.path.join(place.folder, "index.html"), "w") as file:
         file.write(text)
@@ -214,7 +216,7 @@ def proxy(place, said, language, text):
     """Behind a proxy a change arrives at once, and figures are not shown."""
     command, port = PROXIES[language]
     if not shutil.which(command[0]):
-        yield None, f"{said}: there is no {language}"
+        yield LACKING, f"{said}: needs {language}"
         return
     if language == "nginx":
         text = f"events {{}}\nhttp {{\naccess_log off;\n{text}\n}}\n"
