@@ -155,7 +155,8 @@ import Testing
         ("[\\]]", "]", true), ("[abc", "c", true), ("[", "[", false), ("a\\", "a\\", true),
         ("**a", "bca", true), ("a**", "a", true), ("", "", true), ("", "a", false),
         ("*a*b*c*", "xaybzc", true), ("[a-]", "-", false), ("[a-]", "^", true), ("[^]", "a", true),
-        ("a[]b", "ab", false),
+        ("a[]b", "ab", false), ("*ab", "abab", true), ("*ab", "abb", false), ("*", "", false),
+        ("a*a", "a", false), ("*aab*b", "aaabb", true),
     ]
 
     @Test(arguments: globs.indices)
@@ -176,6 +177,14 @@ import Testing
             Array((same + text).utf8).withUnsafeBytes { Glob.matches(pattern, $0) }
         }
         #expect(result == expected, "\(pattern) \(text)")
+    }
+
+    @Test(arguments: [("GE[S-U]", true), ("*E?", true), ("ge[^T]", false), ("GE\u{14}", false)])
+    func `a name is found whatever the case of the pattern`(_ pattern: String, _ expected: Bool) {
+        let result = Array(pattern.utf8).withUnsafeBytes { pattern in
+            Array("get".utf8).withUnsafeBytes { Glob.matches(pattern, $0, ignoringCase: true) }
+        }
+        #expect(result == expected)
     }
 
     @Test func `a pattern of many stars does not take for ever`() {

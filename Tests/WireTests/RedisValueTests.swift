@@ -78,4 +78,37 @@ import Testing
             }
         }
     }
+
+    @Test func `a search finds each place once, at the poles and the date line too`() {
+        let points = [-180, -179.99, -91, 0, 45, 179.5, 180].flatMap { longitude in
+            [-85.05112878, -84, -0.001, 60, 85, 85.05112878].map {
+                Geohash.Point(longitude: longitude, latitude: $0)
+            }
+        }
+        let scores = points.map(Geohash.score)
+        for center in points {
+            for m in [0, 1, 2e3, 1e5, 6e5, 1.2e6, 5e6, 2e7, 5e7, Double.infinity] {
+                let extents: [GeoShape.Extent] = [
+                    .circle(radiusM: m), .box(widthM: m, heightM: 3e5),
+                    .box(widthM: 3e5, heightM: m),
+                ]
+                for shape in extents.map({ GeoShape(center: center, extent: $0) }) {
+                    let ranges = shape.scores
+                    let wrong = scores.filter { score in
+                        shape.distance(to: Geohash.point(ofScore: score)) != nil
+                            && ranges.count { $0.contains(score) } != 1
+                    }
+                    #expect(wrong.isEmpty && ranges.count <= 9, "\(shape)")
+                }
+            }
+        }
+    }
+
+    @Test func `a search of a town reads little more than the town`() {
+        let shape = GeoShape(
+            center: .init(longitude: 179.99, latitude: 50), extent: .circle(radiusM: 5000))
+        let scores = shape.scores.map { $0.upperBound - $0.lowerBound }.reduce(0, +)
+        // The town is a five-millionth of the map.
+        #expect(scores < 0x1p52 / 500_000)
+    }
 }

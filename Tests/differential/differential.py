@@ -13,6 +13,7 @@ import sys
 import time
 
 import more
+import searches
 from scripts import SCRIPTS
 
 KEYS = [b"a", b"b", b"c", b"list", b"l2", b"num", b"f", b"{t}x", b"{t}y", b"gone"]
@@ -428,6 +429,9 @@ def normal(words, reply):
     # Two towns may stand on one point.
     if name == b"GEOSEARCH" and b"COUNT" in words and isinstance(reply, list):
         return len(reply)
+    # Without ASC or DESC a search promises no order.
+    if name.startswith((b"GEOSEARCH", b"GEORADIUS")) and isinstance(reply, list):
+        return reply if {b"ASC", b"DESC"} & {word.upper() for word in words} else sorted(reply, key=repr)
     # Each server restores the payload of the other, and later commands compare the values.
     if name == b"DUMP" and isinstance(reply, bytes):
         return "payload"
@@ -508,6 +512,7 @@ def main():
         if names := unknown(ours):
             sys.exit(f"these commands are never compared: {names}")
         different += converse(list(map(int, sys.argv[1:3])))
+        different += searches.compare(r, redis, ours, count // 5)
     for text in [] if has_fields else SCRIPTS:
         replies = []
         for one in (redis, ours):

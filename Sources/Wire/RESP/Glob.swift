@@ -1,20 +1,22 @@
 /// Redis' patterns: `*`, `?`, `[a-c]`, `[^x]`, and a backslash to escape a character.
+///
+/// A pattern is a row of stars and elements. An element matches exactly one byte.
 public enum Glob {
-    /// The maximum recursion depth for stars. Each level could double the work.
-    private static let nestingMax = 1000
-    /// The simple matcher is used while pattern length times text length is within this limit.
-    private static let simpleWorkMax = 8192
+    /// Sliding takes up to pattern length times text length steps. It is used within this limit.
+    private static let slidingWorkMax = 8192
+    private static var star: UInt8 { UInt8(ascii: "*") }
 
-    /// Whether all of `text` matches.
+    /// Whether all of `text` matches. `ignoringCase` is for short names: it always slides.
     public static func matches(
         _ pattern: UnsafeRawBufferPointer, _ text: UnsafeRawBufferPointer,
         ignoringCase: Bool = false
     ) -> Bool {
-        if !ignoringCase, pattern.count * text.count > simpleWorkMax {
+        // Clients of Redis see the same: not even a star matches the empty name.
+        if text.count == 0 { return pattern.count == 0 }
+        if !ignoringCase, pattern.count * text.count > slidingWorkMax {
             return unsafe matchesAtOnce(pattern, text)
         }
-        var skipsLonger = false
-        return unsafe matches(pattern, 0, text, 0, ignoringCase, &skipsLonger, 0)
+        return unsafe matchesBySliding(pattern, text, ignoringCase)
     }
 
     /// Whether a pattern has no special characters, so that it matches exactly one key.
@@ -34,57 +36,83 @@ public enum Glob {
         return pattern.count
     }
 
-    /// `skipsLonger` is set when a later star has reached the end of the text. Extending an earlier
-    /// star can't help then. This keeps `a*a*a*a*b` from taking exponential time.
-    private static func matches(
-        _ pattern: UnsafeRawBufferPointer, _ patternStart: Int, _ text: UnsafeRawBufferPointer,
-        _ textStart: Int, _ ignoringCase: Bool, _ skipsLonger: inout Bool, _ depth: Int
+    /// Reads the element at `place` and moves past it. Calls `range` with the ends of each range of
+    /// bytes that it names. Returns whether the element matches all other bytes instead.
+    @inline(__always)
+    private static func readElement(
+        _ pattern: UnsafeRawBufferPointer, _ place: inout Int, range: (UInt8, UInt8) -> Void
     ) -> Bool {
-        guard depth <= nestingMax else { return false }
-        var p = patternStart
-        var t = textStart
-        let pEnd = pattern.count
-        let tEnd = text.count
-        while p < pEnd, t < tEnd {
-            switch unsafe pattern[p] {
-            case UInt8(ascii: "*"):
-                while p + 1 < pEnd, unsafe pattern[p + 1] == UInt8(ascii: "*") { p += 1 }
-                if p + 1 == pEnd { return true }
-                while t < tEnd {
-                    if unsafe matches(
-                        pattern, p + 1, text, t, ignoringCase, &skipsLonger, depth + 1)
-                    {
-                        return true
-                    }
-                    if skipsLonger { return false }
-                    t += 1
-                }
-                skipsLonger = true
-                return false
-            case UInt8(ascii: "?"): t += 1
-            case UInt8(ascii: "["):
-                p += 1
-                let isNegated = p < pEnd && (unsafe pattern[p] == UInt8(ascii: "^"))
-                if isNegated { p += 1 }
-                let isInside = unsafe holds(pattern, &p, text[t], ignoringCase)
-                if isInside == isNegated { return false }
-                t += 1
-            default:
-                if unsafe pattern[p] == UInt8(ascii: "\\"), p + 1 < pEnd { p += 1 }
-                guard unsafe isSame(pattern[p], text[t], ignoringCase) else { return false }
-                t += 1
+        var first = unsafe pattern[place]
+        place += 1
+        if first == UInt8(ascii: "?") { return true }
+        if first != UInt8(ascii: "[") {
+            if first == UInt8(ascii: "\\"), place < pattern.count {
+                first = unsafe pattern[place]
+                place += 1
             }
-            p += 1
-            if t == tEnd {
-                while p < pEnd, unsafe pattern[p] == UInt8(ascii: "*") { p += 1 }
-                break
-            }
+            range(first, first)
+            return false
         }
-        return p == pEnd && t == tEnd
+        let isNegated = unsafe place < pattern.count && pattern[place] == UInt8(ascii: "^")
+        if isNegated { place += 1 }
+        // The end of the pattern closes a bracket too.
+        while place < pattern.count {
+            var one = unsafe pattern[place]
+            var other = one
+            place += 1
+            if one == UInt8(ascii: "]") { break }
+            if one == UInt8(ascii: "\\"), place < pattern.count {
+                one = unsafe pattern[place]
+                other = one
+                place += 1
+            } else if place + 1 < pattern.count, unsafe pattern[place] == UInt8(ascii: "-") {
+                other = unsafe pattern[place + 1]
+                place += 2
+            }
+            range(min(one, other), max(one, other))
+        }
+        return isNegated
     }
 
-    /// The matcher for long patterns and texts, where backtracking would take hours. It reads the
-    /// pattern once and keeps a bit for each text position that may come next.
+    /// The matcher for short patterns and texts. It needs no memory.
+    ///
+    /// Stars cut a pattern into runs of elements. A run after a star slides along the text until it
+    /// fits. The earliest fit leaves the most text for later runs, so no run is ever tried again.
+    private static func matchesBySliding(
+        _ pattern: UnsafeRawBufferPointer, _ text: UnsafeRawBufferPointer, _ ignoringCase: Bool
+    ) -> Bool {
+        var run = 0
+        var start = 0
+        while true {
+            var (place, at, fits) = (run, start, true)
+            while fits, place < pattern.count, unsafe pattern[place] != star {
+                // Further to the right, the run would have even less text.
+                if at == text.count { return false }
+                let byte = unsafe text[at]
+                let twin = ignoringCase && (byte | 0x20) &- 0x61 < 26 ? byte ^ 0x20 : byte
+                var isNamed = false
+                let isNegated = unsafe readElement(pattern, &place) { low, high in
+                    if low <= byte && byte <= high || low <= twin && twin <= high { isNamed = true }
+                }
+                fits = isNamed != isNegated
+                at += 1
+            }
+            if fits, place < pattern.count {
+                (run, start) = (place + 1, at)
+                if run == pattern.count { return true }
+            } else if fits, at == text.count {
+                return true
+            } else if run == 0 {
+                return false
+            } else {
+                // A last run that fits too early has to fit at the very end.
+                start += fits ? text.count - at : 1
+            }
+        }
+    }
+
+    /// The matcher for long patterns and texts. It reads the pattern once and keeps a bit for each
+    /// text position that may come next.
     private static func matchesAtOnce(
         _ pattern: UnsafeRawBufferPointer, _ text: UnsafeRawBufferPointer
     ) -> Bool {
@@ -98,14 +126,10 @@ public enum Glob {
         var next = [UInt64](repeating: 0, count: width)
         next[0] = 1
         var fitting = next
-        func add(_ low: UInt8, _ high: UInt8) {
-            let (from, to) = (Int(low) * width, (Int(high) + 1) * width)
-            for at in 0..<width { fitting[at] |= smaller[to + at] & ~smaller[from + at] }
-        }
         let end = pattern.count
         var p = 0
         while p < end {
-            if unsafe pattern[p] == UInt8(ascii: "*") {
+            if unsafe pattern[p] == star {
                 guard let first = next.firstIndex(where: { $0 != 0 }) else { return false }
                 next[first] = 0 &- (next[first] & (0 &- next[first]))
                 for at in first + 1..<max(first + 1, width) { next[at] = .max }
@@ -113,33 +137,13 @@ public enum Glob {
                 continue
             }
             for at in 0..<width { fitting[at] = 0 }
-            switch unsafe pattern[p] {
-            case UInt8(ascii: "?"): add(0, 255)
-            case UInt8(ascii: "["):
-                p += 1
-                let isNegated = p < end && (unsafe pattern[p] == UInt8(ascii: "^"))
-                if isNegated { p += 1 }
-                while p < end, unsafe pattern[p] != UInt8(ascii: "]") {
-                    if unsafe pattern[p] == UInt8(ascii: "\\"), p + 1 < end {
-                        p += 1
-                        unsafe add(pattern[p], pattern[p])
-                    } else if p + 2 < end, unsafe pattern[p + 1] == UInt8(ascii: "-") {
-                        unsafe add(
-                            min(pattern[p], pattern[p + 2]), max(pattern[p], pattern[p + 2]))
-                        p += 2
-                    } else {
-                        unsafe add(pattern[p], pattern[p])
-                    }
-                    p += 1
-                }
-                if isNegated {
-                    for at in 0..<width { fitting[at] = smaller[256 * width + at] & ~fitting[at] }
-                }
-            default:
-                if unsafe pattern[p] == UInt8(ascii: "\\"), p + 1 < end { p += 1 }
-                unsafe add(pattern[p], pattern[p])
+            let isNegated = unsafe readElement(pattern, &p) { low, high in
+                let (from, to) = (Int(low) * width, (Int(high) + 1) * width)
+                for at in 0..<width { fitting[at] |= smaller[to + at] & ~smaller[from + at] }
             }
-            p += 1
+            if isNegated {
+                for at in 0..<width { fitting[at] = smaller[256 * width + at] & ~fitting[at] }
+            }
             var carried: UInt64 = 0
             for at in 0..<width {
                 let met = next[at] & fitting[at]
@@ -148,50 +152,5 @@ public enum Glob {
             }
         }
         return next[text.count / 64] >> UInt64(text.count % 64) & 1 == 1
-    }
-
-    /// Whether the class that begins at `p` holds the byte; `p` is left at its closing bracket,
-    /// or at the last byte of a pattern that has none.
-    private static func holds(
-        _ pattern: UnsafeRawBufferPointer, _ p: inout Int, _ byte: UInt8, _ ignoringCase: Bool
-    ) -> Bool {
-        let end = pattern.count
-        var isInside = false
-        while true {
-            if p + 1 < end, unsafe pattern[p] == UInt8(ascii: "\\") {
-                p += 1
-                if unsafe pattern[p] == byte { isInside = true }
-            } else if p < end, unsafe pattern[p] == UInt8(ascii: "]") {
-                return isInside
-            } else if p >= end {
-                p = end - 1
-                return isInside
-            } else if p + 2 < end, unsafe pattern[p + 1] == UInt8(ascii: "-") {
-                var low = unsafe pattern[p]
-                var high = unsafe pattern[p + 2]
-                if low > high { swap(&low, &high) }
-                var asked = byte
-                if ignoringCase {
-                    low = lower(low)
-                    high = lower(high)
-                    asked = lower(asked)
-                }
-                p += 2
-                if asked >= low, asked <= high { isInside = true }
-            } else if unsafe isSame(pattern[p], byte, ignoringCase) {
-                isInside = true
-            }
-            p += 1
-        }
-    }
-
-    @inline(__always)
-    private static func isSame(_ one: UInt8, _ other: UInt8, _ ignoringCase: Bool) -> Bool {
-        ignoringCase ? lower(one) == lower(other) : one == other
-    }
-
-    @inline(__always)
-    private static func lower(_ byte: UInt8) -> UInt8 {
-        byte &- 0x41 < 26 ? byte | 0x20 : byte
     }
 }

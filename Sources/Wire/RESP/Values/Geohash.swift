@@ -54,7 +54,7 @@ public struct Geohash: Equatable, Sendable {
                 / (latitudes.upperBound - latitudes.lowerBound) * scale)
     }
 
-    private init(steps: Int, x: UInt64, y: UInt64) {
+    init(steps: Int, x: UInt64, y: UInt64) {
         (self.steps, self.x, self.y) = (steps, x, y)
     }
 
@@ -73,7 +73,7 @@ public struct Geohash: Equatable, Sendable {
             latitude: clamp((area.south + area.north) / 2, latitudes))
     }
 
-    private static func clamp(_ value: Double, _ range: ClosedRange<Double>) -> Double {
+    static func clamp(_ value: Double, _ range: ClosedRange<Double>) -> Double {
         min(max(value, range.lowerBound), range.upperBound)
     }
 
@@ -119,14 +119,6 @@ public struct Geohash: Equatable, Sendable {
             south: edge(y, Self.latitudes), north: edge(y + 1, Self.latitudes))
     }
 
-    /// The rectangle at this offset to the east and north. The map wraps around.
-    func moved(_ east: Int, _ north: Int) -> Geohash {
-        let mask: UInt64 = 1 << UInt64(steps) - 1
-        return Geohash(
-            steps: steps, x: (x &+ UInt64(bitPattern: Int64(east))) & mask,
-            y: (y &+ UInt64(bitPattern: Int64(north))) & mask)
-    }
-
     /// The standard geohash of eleven letters. Its latitude range includes the poles.
     public static func text(of point: Point) -> String {
         let letters = Array("0123456789bcdefghjkmnpqrstuvwxyz")
@@ -167,67 +159,94 @@ public struct GeoShape: Sendable {
         }
     }
 
-    /// The score ranges to search, in Redis' order: at most nine rectangles that cover the shape.
+    /// Each range of scores costs two searches in the sorted set. More would fit the shape closer.
+    static let rangesMax = 9
+
+    /// Ranges of scores that hold every place in the shape, and no place twice.
+    ///
+    /// They are the cells that the shape's bounds touch, on the finest grid that needs no more than
+    /// `rangesMax`. The center's cell is first, so that `COUNT n ANY` begins with near places.
     public var scores: [Range<Double>] {
-        let (halfWidthM, halfHeightM, reachM) =
-            switch extent {
-            case .circle(let radiusM): (radiusM, radiusM, radiusM)
-            case .box(let widthM, let heightM):
-                (
-                    widthM / 2, heightM / 2,
-                    (widthM * widthM / 4 + heightM * heightM / 4).squareRoot()
-                )
-            }
-        let up = degrees(halfHeightM / earthRadiusM)
-        // A degree of longitude is shorter towards the pole, so the shape spans more degrees there.
-        let farther = center.latitude < 0 ? center.latitude - up : center.latitude + up
-        let aside = degrees(halfWidthM / earthRadiusM / cos(radians(farther)))
-        let wanted = Geohash.Area(
-            west: center.longitude - aside, east: center.longitude + aside,
-            south: center.latitude - up, north: center.latitude + up)
-        var steps = Self.steps(for: reachM, at: center.latitude)
-        var middle = Geohash(center, steps: steps)
-        let isTooSmall =
-            middle.moved(0, 1).area.north < wanted.north
-            || middle.moved(0, -1).area.south > wanted.south
-            || middle.moved(1, 0).area.east < wanted.east
-            || middle.moved(-1, 0).area.west > wanted.west
-        if steps > 1, isTooSmall {
-            steps -= 1
-            middle = Geohash(center, steps: steps)
+        let corners = bounds.map { area in
+            (
+                low: Self.cell(area.west, area.south), high: Self.cell(area.east, area.north)
+            )
         }
-        let area = middle.area
-        let moves = [
-            (0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1),
-        ]
-        var ranges: [Range<Double>] = []
-        for (east, north) in moves {
-            if steps >= 2 {
-                if north < 0, area.south < wanted.south { continue }
-                if north > 0, area.north > wanted.north { continue }
-                if east < 0, area.west < wanted.west { continue }
-                if east > 0, area.east > wanted.east { continue }
+        // Dropping the last bit of both coordinates joins four cells into one.
+        func count(dropping bits: Int) -> UInt64 {
+            var count: UInt64 = 0
+            for (low, high) in corners {
+                let columns: UInt64 = (high.x >> bits) - (low.x >> bits) + 1
+                let rows: UInt64 = (high.y >> bits) - (low.y >> bits) + 1
+                count += columns * rows
             }
-            // At a low precision, several of the nine rectangles are the same.
-            let range = middle.moved(east, north).scores
-            if !ranges.contains(range) { ranges.append(range) }
+            return count
         }
-        return ranges
+        var bits = 0
+        while count(dropping: bits) > Self.rangesMax { bits += 1 }
+        let steps = Geohash.stepsMax - bits
+        let first = Geohash(center, steps: steps).scores
+        var others: [Range<Double>] = []
+        for (low, high) in corners {
+            for x in (low.x >> bits)...(high.x >> bits) {
+                for y in (low.y >> bits)...(high.y >> bits) {
+                    let scores = Geohash(steps: steps, x: x, y: y).scores
+                    if scores != first, !others.contains(scores) { others.append(scores) }
+                }
+            }
+        }
+        return [first] + others.sorted { $0.lowerBound < $1.lowerBound }
     }
 
-    /// The finest precision at which nine rectangles still cover `reachM` at this latitude.
-    private static func steps(for reachM: Double, at latitude: Double) -> Int {
-        if reachM == 0 { return Geohash.stepsMax }
-        let mapM = 20037726.37
-        var steps = -1
-        var reachM = reachM
-        while reachM < mapM {
-            reachM *= 2
-            steps += 1
+    /// The smallest cell at a point, or at the nearest edge of the map.
+    private static func cell(_ longitude: Double, _ latitude: Double) -> Geohash {
+        let point = Geohash.Point(
+            longitude: Geohash.clamp(longitude, Geohash.longitudes),
+            latitude: Geohash.clamp(latitude, Geohash.latitudes))
+        return Geohash(point, steps: Geohash.stepsMax)
+    }
+
+    /// A rectangle of degrees around the shape, and its copy for the other side of the date line if
+    /// it reaches there. Both may stick out of the map.
+    private var bounds: [Geohash.Area] {
+        // About a meter, which is more than any error of rounding.
+        let margin = 1e-5
+        let (across, up) = (degrees(longitudeReach) + margin, degrees(latitudeReach) + margin)
+        var middles = [center.longitude]
+        if center.longitude + across >= 180 { middles.append(center.longitude - 360) }
+        if center.longitude - across <= -180 { middles.append(center.longitude + 360) }
+        if across >= 180 { middles = [0] }
+        return middles.map { middle in
+            Geohash.Area(
+                west: middle - across, east: middle + across,
+                south: center.latitude - up, north: center.latitude + up)
         }
-        if abs(latitude) > 66 { steps -= 1 }
-        if abs(latitude) > 80 { steps -= 1 }
-        return min(max(steps, 1), Geohash.stepsMax)
+    }
+
+    /// How far north or south of the center a place in the shape can be, in radians.
+    private var latitudeReach: Double {
+        switch extent {
+        case .circle(let radiusM): radiusM / earthRadiusM
+        case .box(_, let heightM): heightM / 2 / earthRadiusM
+        }
+    }
+
+    /// How far east or west of the center a place in the shape can be, in radians.
+    private var longitudeReach: Double {
+        let latitude = radians(abs(center.latitude))
+        switch extent {
+        case .circle:
+            // A circle around a pole has every longitude. Any other touches two meridians, at a
+            // right angle to its radius, and the law of sines gives the angle at the pole.
+            guard latitude + latitudeReach < .pi / 2 else { return .pi }
+            return asin(min(1, sin(latitudeReach) / cos(latitude)))
+        case .box(let widthM, _):
+            // A box spans the most degrees where it is nearest to a pole. This is the haversine
+            // formula for two points of that latitude, solved for the longitude.
+            let nearest = min(latitude + latitudeReach, radians(Geohash.latitudes.upperBound))
+            let half = min(widthM / 2 / earthRadiusM, .pi) / 2
+            return 2 * asin(min(1, sin(half) / cos(nearest)))
+        }
     }
 }
 

@@ -1,0 +1,69 @@
+"""Searches of many keys and many places, with patterns and shapes that are drawn to be hard.
+
+Each generator asks both servers, and yields (words, the reply of redis-server, ours).
+"""
+import math
+
+EARTH_RADIUS_M = 6372797.560856
+LATITUDE_MAX = 85.05112878
+PIECES = [b"a", b"a", b"b", b"b", b"c", b"*", b"*", b"*", b"?", b"[", b"]", b"^", b"-", b"\\", b"[a-c]", b"[^a]", b"[b-a",
+          b"[\\]", b"\\*", b"A", b"\x00", b"[\x80-\xf0]"]
+
+
+def patterns(r, redis, ours, count):
+    """KEYS with patterns that are often malformed. A long prefix takes the node to its other matcher."""
+    prefixes = [b"", b"", b"x" * 120]
+    letters = [b"a"] * 6 + [b"b"] * 4 + [bytes([byte]) for byte in b"c*?[]^-\\A\x00\x80\xff"]
+    for prefix in prefixes:
+        keys = [prefix + b"".join(r.choices(letters, k=r.choice([1, 1, 2, 2, 3, 4, 6, 12]))) for _ in range(150)]
+        for server in (redis, ours):
+            server.ask([b"MSET"] + [word for key in keys for word in (key, b"1")])
+    for _ in range(count):
+        pattern = r.choice(prefixes) + b"".join(r.choices(PIECES, k=r.randint(1, 7)))
+        # Whether a range from ASCII to a higher byte is reversed depends on the processor of Redis.
+        pattern = pattern.replace(b"-[\x80", b"[\x80")
+        words = [b"KEYS", pattern]
+        yield words, sorted(redis.ask(words)), sorted(ours.ask(words))
+
+
+def point(r):
+    """Anywhere, or near the date line, a pole, or the lines where the largest cells meet."""
+    near = lambda: 10 ** r.uniform(-6, 1)
+    side = lambda: r.choice([-1, 1])
+    return (side() * r.choice([r.uniform(0, 179), 180 - near(), near()]),
+            side() * r.choice([r.uniform(0, 85), LATITUDE_MAX - near(), near()]))
+
+
+def places(r, redis, ours, count):
+    """GEOSEARCH with circles and boxes from a meter to more than the earth."""
+    number = lambda value: b"%.9f" % value
+    added = [b"GEOADD", b"world"] + [word for n in range(400) for word in (*map(number, point(r)), b"%d" % n)]
+    yield added, redis.ask(added), ours.ask(added)
+    size = lambda: 10 ** r.choice([r.uniform(0, 8), r.uniform(5, 7.5)])
+    for _ in range(count):
+        (longitude, latitude), radius = point(r), size()
+        center = [b"GEOSEARCH", b"world", b"FROMLONLAT", number(longitude), number(latitude)]
+        is_box = r.random() < 0.5
+        words = center + ([b"BYBOX", number(size()), number(size())] if is_box else [b"BYRADIUS", number(radius)]) + [b"m"]
+        expected = redis.ask(words)
+        # Redis misses some places of a circle around a pole. So it measures all, and we select.
+        if not is_box and abs(latitude) + math.degrees(radius / EARTH_RADIUS_M) >= 90:
+            measured = redis.ask(center + [b"BYRADIUS", b"1e8", b"m", b"WITHDIST"])
+            expected = {*expected, *(name for name, distance in measured if float(distance) <= radius)}
+        yield words, sorted(expected), sorted(ours.ask(words))
+
+
+def compare(r, redis, ours, count):
+    """Returns how many searches differ."""
+    different = 0
+    for search in (patterns, places):
+        found = 0
+        for words, one, other in search(r, redis, ours, count):
+            found += bool(one)
+            if one != other:
+                different += 1
+                if different <= 20:
+                    print(f"{b' '.join(words)[:200]!r}\n   only redis: {set(one) - set(other)!r:.300}"
+                          f"\n   only ours:  {set(other) - set(one)!r:.300}")
+        print(f"{count} searches of {search.__name__}, {found} of them found something")
+    return different
