@@ -24,7 +24,6 @@ enum CertCommand {
         """
 
     static func read(_ words: [String]) throws(OptionsError) -> Invocation {
-        if words.contains("--help") || words.contains("-h") { return .print(help) }
         var request = CertRequest()
         var rest = words[...]
         while let word = rest.popFirst() {

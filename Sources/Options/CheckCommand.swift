@@ -21,7 +21,6 @@ enum CheckCommand {
         """
 
     static func read(_ words: [String]) throws(OptionsError) -> Invocation {
-        if words.contains("--help") || words.contains("-h") { return .print(help) }
         var request = CheckRequest(directory: "")
         var rest = words[...]
         var flagsEnded = false

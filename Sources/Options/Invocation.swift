@@ -24,16 +24,15 @@ public enum Invocation: Sendable {
     public static func read(
         _ arguments: [String], environment: (String) -> String?
     ) throws(OptionsError) -> Invocation {
+        let words = arguments.prefix { $0 != "--" }
+        if let text = try help(Array(words)) { return .print(text) }
         if arguments.first == "check" { return try CheckCommand.read(Array(arguments.dropFirst())) }
         if arguments.first == "cert" { return try CertCommand.read(Array(arguments.dropFirst())) }
         if arguments.first == "token" {
             return try TokenCommand.read(
                 Array(arguments.dropFirst()), environment: environment)
         }
-        if arguments == ["help"] { return .print(OptionsText.help) }
         if arguments == ["version"] { return .print(OptionsText.version) }
-        let words = arguments.prefix { $0 != "--" }
-        if words.contains("--help") || words.contains("-h") { return .print(OptionsText.help) }
         if words.contains("--version") { return .print(OptionsText.version) }
 
         var configuration = Configuration()
@@ -72,6 +71,23 @@ public enum Invocation: Sendable {
             ? .importDump(file, configuration) : .exportDump(file, configuration)
     }
 
+    /// The help that the words ask for, if any. It wins over mistakes elsewhere on the line.
+    private static func help(_ words: [String]) throws(OptionsError) -> String? {
+        if words.contains("--help-all") { return OptionsText.helpAll }
+        guard words.first == "help" || words.contains("--help") || words.contains("-h") else {
+            return nil
+        }
+        if let command = words.compactMap(Subcommand.init).first { return command.help }
+        guard words.first == "help", words.count > 1, !["help", "version"].contains(words[1]),
+            !words[1].hasPrefix("-")
+        else { return OptionsText.help }
+        let names = Subcommand.allCases.map(\.rawValue)
+        let remedy =
+            Spelling.nearest(to: words[1], in: names).map { "did you mean \($0)?" }
+            ?? "try \(ValueText.oneOf(names)), or needletail --help-all"
+        throw OptionsError("help: \(ValueText.quoted(words[1])): no such command; \(remedy)")
+    }
+
     private static func set(
         _ option: Option, _ value: String, as source: String, _ configuration: inout Configuration
     ) throws(OptionsError) {
@@ -85,7 +101,7 @@ public enum Invocation: Sendable {
             switch option.default {
             case .value(let text): "leave it out for the default, \(text)"
             case .automatic(let text): "leave it out for the default: \(text)"
-            case .none: "see needletail --help"
+            case .none: "see needletail --help-all"
             }
         if option.meaning.isSecret {
             throw OptionsError("\(source): must be \(option.meaning.expects); \(remedy)")
@@ -111,11 +127,8 @@ private struct Arguments {
     var given: [(option: Option, value: String)] = []
     private var positions = Option.table.filter { $0.way == .position }[...]
 
-    enum Subcommand: String {
-        case importDump = "import"
-        case exportDump = "export"
-        case migrate
-    }
+    /// The commands that take the node's options. The others read their own.
+    private static let subcommands: [Subcommand] = [.importDump, .exportDump, .migrate]
 
     private(set) var subcommand: Subcommand?
     private(set) var file: String?
@@ -168,7 +181,7 @@ private struct Arguments {
             if Arguments.later.contains(word) {
                 throw OptionsError("\(word): not carried out by this version")
             }
-            if let known = Subcommand(rawValue: word) {
+            if let known = Subcommand(rawValue: word), Arguments.subcommands.contains(known) {
                 subcommand = known
                 return
             }
@@ -182,7 +195,7 @@ private struct Arguments {
             file = word
             return
         }
-        let commands = ["check", "cert", "import", "export", "migrate", "token", "help", "version"]
+        let commands = Subcommand.allCases.map(\.rawValue) + ["help", "version"]
         if Address(word) == nil, let near = Spelling.nearest(to: word, in: commands) {
             throw OptionsError(
                 "\(ValueText.quoted(word)): neither an address nor a command; did you mean \(near)?"
@@ -213,9 +226,10 @@ private struct Arguments {
             return OptionsError(
                 "\(quoted): a secret is set in the environment only, as \(secret.name)")
         }
-        let known = Option.table.filter { $0.way == .flag }.map(\.spelling)
-        guard let near = Spelling.nearest(to: flag, in: known + ["--help", "--version"]) else {
-            return OptionsError("\(quoted): no such flag; see needletail --help")
+        let known = Option.table.filter { $0.way == .flag && $0.isCarriedOut }.map(\.spelling)
+        let others = ["--help", "--help-all", "--version"]
+        guard let near = Spelling.nearest(to: flag, in: known + others) else {
+            return OptionsError("\(quoted): no such flag; see needletail --help-all")
         }
         return OptionsError("\(quoted): no such flag; did you mean \(near)?")
     }

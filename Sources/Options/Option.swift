@@ -7,7 +7,7 @@ public struct Option: Sendable {
     /// How the option is given. Secrets have no flag: argument lists are public on a machine.
     public enum Way: Sendable, Equatable { case flag, position, environment }
 
-    /// Where `--help` and docs/options.md show it.
+    /// Where `--help-all` and docs/options.md show it.
     public enum Section: String, Sendable, CaseIterable {
         case node = "The node"
         case cluster = "The cluster"
@@ -35,6 +35,8 @@ public struct Option: Sendable {
     public let meaning: Meaning
     public let `default`: Default
     public let doc: String
+    /// A few words for `--help`. Without them, only `--help-all` lists the option.
+    let brief: String?
     /// The option's environment variables, in order of precedence.
     public let environment: [String]
 
@@ -46,7 +48,7 @@ public struct Option: Sendable {
     /// `alias` is a second environment variable: the name that older products used.
     init(
         _ name: String, _ section: Section, _ meaning: Meaning, default: Default, way: Way = .flag,
-        alias: String? = nil, doc: String
+        alias: String? = nil, brief: String? = nil, doc: String
     ) {
         self.name = name
         self.section = section
@@ -54,6 +56,7 @@ public struct Option: Sendable {
         self.meaning = meaning
         self.default = `default`
         self.doc = doc
+        self.brief = brief
         var environment: [String] = []
         if way == .environment {
             environment.append(name)

@@ -8,17 +8,20 @@ extension Option {
         Option(
             "LISTEN", .node, .address(ports: 0...65535) { $0.listen = $1 },
             default: .value("127.0.0.1:6660"), way: .position,
+            brief: "Where to listen; :6660 is every address.",
             doc: "Where to listen. 8080 is 127.0.0.1:8080, for this machine alone; :8080 is every "
                 + "IPv4 address it has; port 0 lets the kernel choose."),
         Option(
             "JOIN", .node, .address(ports: 1...65535) { $0.join = $1 },
             default: .automatic("none: the node is alone, or goes back to the members it knows"),
             way: .position,
+            brief: "The address of any node of the cluster to join.",
             doc: "Any member of the cluster to join; CLUSTER_SECRET has to be the same there."),
         Option(
             "dir", .node,
             .text("PATH", "the path of a directory", where: { !$0.isEmpty }) { $0.dir = $1 },
             default: .value("./data"),
+            brief: "Where the node keeps its data.",
             doc: "Everything the node keeps. Created with mode 0700; locked against a second "
                 + "process."),
         Option(
@@ -54,6 +57,7 @@ extension Option {
             "max-memory", .node,
             .size(Configuration.memoryBytesOfShardMin...(1 << 45)) { $0.memoryBytesMax = $1 },
             default: .automatic("75 % of the machine's memory, or of the cgroup's limit"),
+            brief: "The memory for all records, as in 512MiB.",
             doc: "The memory that all records may use, divided equally among the shards."),
         Option(
             "client-memory", .node, .size((1 << 20)...(1 << 45)) { $0.clientBytesMax = $1 },
@@ -65,6 +69,7 @@ extension Option {
                 + "then get 503 or -OOM."),
         Option(
             "eviction", .node, .choice { $0.eviction = $1 }, default: .value("none"),
+            brief: "Whether a full node deletes old records.",
             doc: "What happens at --max-memory: with none, writes get 507 or -OOM and reads go "
                 + "on; with lru, the records that were not used for the longest time are deleted."),
         Option(
@@ -72,6 +77,7 @@ extension Option {
             default: .value("8MiB"), doc: "The longest value, and request body; 413 over it."),
         Option(
             "fsync", .node, .choice { $0.fsync = $1 }, default: .value("everysec"),
+            brief: "When writes are synced to disk.",
             doc: "When writes are synced to the disk: before each acknowledgement, every second, "
                 + "or when the kernel decides. A write is in the log file before it is "
                 + "acknowledged in any case."),
@@ -111,7 +117,9 @@ extension Option {
             "cors-origin", .node,
             .text("ORIGIN", "* or an origin, as in https://app.example", where: isOrigin) {
                 $0.corsOrigin = $1
-            }, default: .value("*"), doc: "The web origin whose pages may call this node."),
+            }, default: .value("*"),
+            brief: "The origin whose pages may call the node.",
+            doc: "The web origin whose pages may call this node."),
         Option(
             "trusted-proxy", .node, .networks { $0.trustedProxies = $1 }, default: .none,
             doc: "The proxies in front of this node. Their X-Forwarded-For or Forwarded header "
@@ -167,12 +175,14 @@ extension Option {
     private static let tls: [Option] = [
         Option(
             "tls-cert", .tls, file { $0.tlsCertificate = $1 }, default: .none,
+            brief: "The certificate for TLS and HTTP/2, as PEM.",
             doc:
                 "The certificate, with those that lead to its authority behind it, as PEM. With it and "
                 + "--tls-key the node speaks TLS and plain text on the same port. Both files are read "
                 + "again when they change, and at SIGHUP."),
         Option(
             "tls-key", .tls, file { $0.tlsKey = $1 }, default: .none,
+            brief: "Its key, as PEM.",
             doc: "The certificate's key, as PEM without a password."),
         Option(
             "tls-p12", .tls, file { $0.tlsPKCS12 = $1 }, default: .none,
@@ -291,6 +301,7 @@ extension Option {
     private static let log: [Option] = [
         Option(
             "log-level", .log, .choice { $0.logLevel = $1 }, default: .value("info"),
+            brief: "What is logged.",
             doc: "Events below this level are not logged. The log goes to stderr."),
         Option(
             "log-format", .log, .choice { $0.logFormat = $1 }, default: .value("text"),
@@ -301,6 +312,7 @@ extension Option {
         Option(
             "JWT_SECRET", .secret, .secret(32...1024) { $0.jwtSecret = $1 },
             default: .automatic("a random key made once and kept in --dir"), way: .environment,
+            brief: "The key that signs tokens. Your backend may use it too.",
             doc: "The key that signs tokens. Your backend may sign tokens with it, too."),
         Option(
             "JWT_SECRET_OLD", .secret, .secret(32...1024) { $0.formerJWTSecret = $1 },
@@ -314,10 +326,12 @@ extension Option {
         Option(
             "ADMIN_PASSWORD", .secret, .secret(1...1024) { $0.adminPassword = $1 },
             default: .automatic("no admin over the network"), way: .environment,
+            brief: "The password of the user admin.",
             doc: "The secret of the user admin."),
         Option(
             "CLUSTER_SECRET", .secret, .secret(16...1024) { $0.clusterSecret = $1 },
             default: .automatic("the node runs alone, and nobody can join it"), way: .environment,
+            brief: "The same on all nodes of a cluster; 16 bytes or more.",
             doc: "What the members of a cluster have in common. It is proven and never sent."),
         Option(
             "DATABASE_URL", .secret, .databaseURL { $0.databaseURL = $1 },

@@ -1,10 +1,10 @@
-/// Generates the text of `--help`, `--version` and docs/options.md.
+/// Generates the text of `--help`, `--help-all`, `--version` and docs/options.md.
 public enum OptionsText {
     /// Bumped by the commit that releases it; CHANGELOG.md has the same heading.
     public static let number = "0.1.0-dev"
     public static let version = "needletail \(number)\n"
 
-    /// The sections of `--help`, in order. Test options appear only in docs/options.md.
+    /// The sections of `--help-all`, in order. The others appear only in docs/options.md.
     private static let helpSections: [Option.Section] = [
         .node, .cluster, .tls, .access, .http, .log, .secret, .expert,
     ]
@@ -12,18 +12,53 @@ public enum OptionsText {
     private static let helpColumns = 100
     private static let docColumn = 36
 
-    public static let help: String = {
-        var text = """
-            Needletail: an event server with keys, live updates and one port.
+    /// What `--help` and `--help-all` begin with.
+    private static let introduction: String = {
+        let commands = Subcommand.allCases.map { entry($0.rawValue, $0.brief) }
+        return """
+            Needletail is an event server: HTTP, Server-Sent Events, WebSocket and Redis' protocol on one port.
+
+            Examples
+              needletail                                       Serve this machine at 127.0.0.1:6660.
+              curl -N 127.0.0.1:6660/default/subscribe/gate    Subscribe to a key.
+              needletail-cli set gate B44                      Write it. Every subscriber receives it.
+              needletail token --admin                         Print the admin's token for HTTP requests.
+              ADMIN_PASSWORD=… needletail :6660                Serve other machines too.
+              CLUSTER_SECRET=… needletail 6661 6660 --dir two  Join the node at 6660, which has that secret.
 
             Usage: needletail [LISTEN] [JOIN] [options]
-                   needletail import FILE [options]    an RDB file of Redis into a new --dir
-                   needletail export FILE [options]    an RDB file out of --dir
-                   needletail migrate                  makes or updates the tables at DATABASE_URL
-                   \(CheckCommand.usage)
-                   \(CertCommand.usage)
-                   \(TokenCommand.usage)
-                   needletail help | version
+                   needletail COMMAND …
+
+            Commands
+            \(commands.joined())
+            """
+    }()
+
+    /// Two screens: examples, commands, and the options whose rows have a `brief`.
+    public static let help: String = {
+        func lines(_ options: [Option]) -> String {
+            options.compactMap { option -> String? in
+                guard var doc = option.brief else { return nil }
+                if case .value(let text) = option.default { doc += " Default: \(text)." }
+                return entry(synopsis(option), doc)
+            }.joined()
+        }
+        return """
+            \(introduction)
+            Common options
+            \(lines(Option.table.filter { $0.way != .environment }))
+            \(Option.Section.secret.rawValue)
+            \(lines(rows(.secret)))
+            More: needletail --help-all, needletail help COMMAND, needletail --version.
+            A running node serves its documentation at http://127.0.0.1:6660/docs.
+
+            """
+    }()
+
+    public static let helpAll: String = {
+        var text = """
+            \(introduction)
+            needletail help COMMAND lists the options of a command. The rest of this page is about the node.
 
             Every flag can be set in the environment: --max-value is NEEDLETAIL_MAX_VALUE. A flag beats
             the environment. Sizes are plain bytes or 64KiB, 8MB, 1GB, all binary; times are plain seconds
@@ -34,9 +69,6 @@ public enum OptionsText {
             text += "\n\(section.rawValue)\n"
             for option in rows(section) { text += helpLines(option) }
         }
-        let later = rows(.later).map(\.spelling).joined(separator: ", ")
-        text += "\nNot carried out by this version, and refused:\n"
-        text += wrapped(later, indent: 2)
         return text
     }()
 
@@ -50,13 +82,8 @@ public enum OptionsText {
 
             ```
             needletail [LISTEN] [JOIN] [options]
-            needletail import FILE [options]
-            needletail export FILE [options]
-            needletail migrate
-            \(CheckCommand.usage)
-            \(CertCommand.usage)
-            \(TokenCommand.usage)
-            needletail help | version
+            \(Subcommand.allCases.map(\.usage).joined(separator: "\n"))
+            needletail help [COMMAND] | --help-all | version
             ```
 
             `--flag value` and `--flag=value` are the same; of a flag given twice the last counts; `--` ends
@@ -94,9 +121,7 @@ public enum OptionsText {
         Option.table.filter { $0.section == section }
     }
 
-    private static func helpLines(_ option: Option) -> String {
-        var head = "  \(option.spelling)"
-        if option.way == .flag, option.meaning.takesValue { head += " \(option.meaning.form)" }
+    static func helpLines(_ option: Option) -> String {
         var doc = option.doc
         switch option.default {
         case .value(let text): doc += " Default: \(text)."
@@ -105,6 +130,12 @@ public enum OptionsText {
         }
         if option.environment.count > 1 { doc += " Also \(option.environment[1])." }
         if option.section == .expert { doc += " Takes \(option.meaning.expects)." }
+        return entry(synopsis(option), doc)
+    }
+
+    /// A name on the left, and its description on the right.
+    private static func entry(_ name: String, _ doc: String) -> String {
+        let head = "  \(name)"
         let body = wrapped(doc, indent: docColumn)
         guard head.count + 2 <= docColumn else { return head + "\n" + body }
         return head + body.dropFirst(head.count)
@@ -124,10 +155,12 @@ public enum OptionsText {
         return lines + line + "\n"
     }
 
-    private static func usage(_ option: Option) -> String {
+    private static func synopsis(_ option: Option) -> String {
         let takes = option.way == .flag && option.meaning.takesValue
-        return code(takes ? "\(option.spelling) \(option.meaning.form)" : option.spelling)
+        return takes ? "\(option.spelling) \(option.meaning.form)" : option.spelling
     }
+
+    private static func usage(_ option: Option) -> String { code(synopsis(option)) }
 
     private static func environment(_ option: Option) -> String {
         option.environment.map(code).joined(separator: ", ")

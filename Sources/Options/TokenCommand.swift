@@ -14,13 +14,17 @@ public struct TokenRequest: Sendable, Equatable {
 
 /// Parses the arguments of `token`.
 enum TokenCommand {
-    static let usage = "needletail token --sub NAME [--read TOPIC]… [--write TOPIC]… [--for TIME]"
+    static let usage =
+        "needletail token --admin | --sub NAME [--read TOPIC]… [--write TOPIC]… [--for TIME]"
 
     static let help = """
         Usage: \(usage)
 
-        Prints a token for a device, a user or a service, signed with JWT_SECRET or with the key that the
+        Prints a token for the admin, a user or a device, signed with JWT_SECRET or with the key that the
         node keeps in --dir. Your backend can make the same with any JWT library.
+
+          curl -H "Authorization: Bearer $(needletail token --admin)" 127.0.0.1:6660/admin/users
+          needletail token --sub device-7 --read devices/device-7 --for 30d
 
           --sub NAME                        Whom the token speaks for. Records written with it show app:NAME.
           --read TOPIC                      A key that it may read in tables with the rule granted, as in
@@ -38,7 +42,6 @@ enum TokenCommand {
     static func read(
         _ words: [String], environment: (String) -> String?
     ) throws(OptionsError) -> Invocation {
-        if words.contains("--help") || words.contains("-h") { return .print(help) }
         var request = TokenRequest()
         request.directory = given(environment("NEEDLETAIL_DIR")) ?? Configuration().dir
         if let secret = given(environment("JWT_SECRET")) {

@@ -45,15 +45,4 @@ import Testing
     {
         #expect(complaint(words)?.contains(part) == true, "\(complaint(words) ?? "accepted")")
     }
-
-    @Test func `check has a help of its own, and the node's help names it`() throws {
-        guard case .print(let own) = try invocation(["check", "--help"]),
-            case .print(let node) = try invocation(["--help"])
-        else {
-            Issue.record("help is not printed")
-            return
-        }
-        #expect(own.hasPrefix("Usage: needletail check DIR [--repair OUT]\n"))
-        #expect(node.contains("needletail check DIR [--repair OUT]\n"))
-    }
 }

@@ -279,7 +279,7 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(complaint(["--hepl"])?.hasSuffix("did you mean --help?") == true)
         #expect(
             complaint(["--frobnicate"])
-                == "needletail: \"--frobnicate\": no such flag; see needletail --help")
+                == "needletail: \"--frobnicate\": no such flag; see needletail --help-all")
         #expect(complaint(["-x"])?.contains("no such flag") == true)
         #expect(complaint(["chekc", "data"])?.hasSuffix("did you mean check?") == true)
         #expect(complaint(["--listen", ":1"])?.contains("LISTEN without a flag") == true)

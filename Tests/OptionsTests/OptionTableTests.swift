@@ -30,13 +30,4 @@ import Testing
             #expect(option.way == .environment, "\(option.spelling)")
         }
     }
-
-    @Test func `help shows every option within 100 columns`() {
-        for option in Option.table where option.section != .test {
-            #expect(OptionsText.help.contains(option.spelling), "\(option.spelling)")
-        }
-        for line in OptionsText.help.split(separator: "\n") {
-            #expect(line.count <= 100, "\(line)")
-        }
-    }
 }

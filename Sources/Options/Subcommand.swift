@@ -1,0 +1,49 @@
+/// What `needletail` does besides serving, each with its help.
+enum Subcommand: String, CaseIterable {
+    case token, cert, check
+    case importDump = "import"
+    case exportDump = "export"
+    case migrate
+
+    var usage: String {
+        switch self {
+        case .token: TokenCommand.usage
+        case .cert: CertCommand.usage
+        case .check: CheckCommand.usage
+        case .importDump, .exportDump: "needletail \(rawValue) FILE [options]"
+        case .migrate: "needletail migrate"
+        }
+    }
+
+    /// Its line in `--help`.
+    var brief: String {
+        switch self {
+        case .token: "Print a token for the admin, a user or a device."
+        case .cert: "Make a TLS certificate for this machine."
+        case .check: "Check a data directory, or repair a copy of it."
+        case .importDump: "Load an RDB file of Redis into a new data directory."
+        case .exportDump: "Write a data directory as an RDB file."
+        case .migrate: "Create or update the tables for accounts in PostgreSQL."
+        }
+    }
+
+    /// What `help COMMAND` and `COMMAND --help` print.
+    var help: String {
+        switch self {
+        case .token: TokenCommand.help
+        case .cert: CertCommand.help
+        case .check: CheckCommand.help
+        case .importDump: help("needletail import dump.rdb --dir data", "dir", "max-memory")
+        case .exportDump: help("needletail export out.rdb --dir data", "dir", "dump-for")
+        case .migrate:
+            help("DATABASE_URL=postgres://HOST/DATABASE needletail migrate", "DATABASE_URL")
+        }
+    }
+
+    /// The help of a command whose options are rows of the option table.
+    private func help(_ example: String, _ names: String...) -> String {
+        let note = self == .migrate ? "" : " No node may run there meanwhile."
+        let options = Option.table.filter { names.contains($0.name) }.map(OptionsText.helpLines)
+        return "Usage: \(usage)\n\n\(brief)\(note)\n\n  \(example)\n\n" + options.joined()
+    }
+}
