@@ -166,6 +166,9 @@ static const unsigned char formats_md[] = {
 static const unsigned char performance_md[] = {
 #embed "../../docs/performance.md"
 };
+static const unsigned char dependencies_md[] = {
+#embed "../../docs/dependencies.md"
+};
 static const unsigned char vps_md[] = {
 #embed "../../docs/vps.md"
 };
@@ -236,6 +239,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/transactions.md", MARKDOWN, transactions_md),
     FILE("/assets/docs/formats.md", MARKDOWN, formats_md),
     FILE("/assets/docs/performance.md", MARKDOWN, performance_md),
+    FILE("/assets/docs/dependencies.md", MARKDOWN, dependencies_md),
     FILE("/assets/docs/vps.md", MARKDOWN, vps_md),
     FILE("/assets/docs/bench.md", MARKDOWN, bench_md),
 };
