@@ -3,7 +3,7 @@ import Glibc
 
 /// The socket I/O of one thread: accept, receive, send, close, wait.
 ///
-/// A concrete enum over two drivers with one contract (a generic parameter would not specialise
+/// A concrete enum over two drivers with the same rules (a generic parameter would not specialise
 /// across modules, an existential would allocate). Requests are queued and submitted by `wait`,
 /// which returns what completed since, as a batch:
 ///

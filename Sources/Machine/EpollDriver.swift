@@ -2,7 +2,7 @@ import CMachine
 import Glibc
 
 /// The driver over epoll, for kernels and containers that refuse io_uring. See `Driver` for the
-/// contract.
+/// rules.
 ///
 /// Sockets are registered once, edge-triggered, in both directions. A send is tried at once and
 /// nearly always completes. `wait` does one receive per turn for each readable socket, so that a

@@ -41,7 +41,7 @@ private func encoded(_ text: String) -> PasswordHash? {
         #expect(output == hex(example.5))
     }
 
-    @Test func `the contract's cost works and its written form reads back`() throws {
+    @Test func `the default cost works and its written form reads back`() throws {
         let hash = try PasswordHash.derive(secret("hunter2 hunter2"), salt: salt.span.bytes)
         let text = String(decoding: hash.encoded, as: UTF8.self)
         #expect(text.hasPrefix("$scrypt$ln=15,r=8,p=1$AAECAwQFBgcICQoLDA0ODw$"))

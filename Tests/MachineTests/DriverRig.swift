@@ -23,7 +23,7 @@ enum DriverKind: String, CaseIterable, Codable, Sendable {
     }
 }
 
-/// A driver with an owner that keeps the contract and writes down everything that happens.
+/// A driver with an owner that keeps the rules of `Driver` and records everything that happens.
 final class DriverRig {
     static let patienceMs: UInt64 = 25_000
 

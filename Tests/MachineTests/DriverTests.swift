@@ -3,7 +3,7 @@ import Testing
 
 @testable import Machine
 
-/// One contract, told to each driver.
+/// Each driver has to pass the same tests.
 @Suite("Drivers", .serialized) struct DriverTests {
     // MARK: Accepting
 

@@ -219,7 +219,7 @@ struct Led: Equatable {
 }
 
 @Suite("Table names") struct TablesNameTests {
-    @Test func `each byte is allowed in a name or not, as the contract lists them`() {
+    @Test func `each byte is allowed in a name or not, as the HTTP reference lists them`() {
         let allowed = Set(
             "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-".utf8)
         for byte in UInt8.min...UInt8.max {

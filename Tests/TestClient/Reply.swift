@@ -18,8 +18,8 @@ public struct Reply: Sendable {
     /// Whether the server said that it will close.
     public var saysClose: Bool { header("connection")?.lowercased() == "close" }
 
-    /// The sentence of an error answer, or nil where the body is not `{"error":"…"}` as the
-    /// contract promises it.
+    /// The sentence of an error answer, or nil where the body is not `{"error":"…"}` as
+    /// docs/http.md promises it.
     public var errorSentence: String? {
         guard text.hasPrefix("{\"error\":\""), let sentence = json?["error"]?.string else {
             return nil
