@@ -200,7 +200,8 @@ let package = Package(
         .testTarget(
             name: "CompressionTests", dependencies: ["Compression", "TestClient"],
             swiftSettings: testing),
-        .testTarget(name: "IdentityTests", dependencies: ["Identity"], swiftSettings: testing),
+        .testTarget(
+            name: "IdentityTests", dependencies: ["Identity", "Wire"], swiftSettings: testing),
         .testTarget(
             name: "NodeTests",
             dependencies: [

@@ -149,7 +149,7 @@ private func scan(_ input: [UInt8]) {
 }
 
 private func base64(_ input: [UInt8]) {
-    for alphabet in [Base64.Alphabet.standard, .urlSafe] {
+    for alphabet in [Base64.Alphabet.standard, .unpadded, .urlSafe] {
         let text = base64Encode(input, alphabet)
         check(base64Decode(text, alphabet) == input, "base64 does not bring back its bytes")
         if let bytes = base64Decode(input, alphabet) {

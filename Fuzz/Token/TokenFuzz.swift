@@ -3,6 +3,7 @@
 // forwarding headers, and the forms that come from settings or a store.
 
 import Invariant
+import Wire
 
 @testable import Identity
 
@@ -20,7 +21,6 @@ public func fuzzOneInput(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     case 3: fuzzPasswordHash(input)
     case 4: fuzzForwarded(input)
     case 5: fuzzSettings(input)
-    case 6: fuzzBase64(input)
     default: fuzzCache(input)
     }
     return 0
@@ -32,13 +32,13 @@ private func verify(_ token: [UInt8]) -> TokenVerdict {
 
 private func forged(_ header: [UInt8], _ payload: [UInt8]) -> [UInt8] {
     var token: [UInt8] = []
-    Base64.url.append(header.span.bytes, to: &token)
+    Base64.append(header.span.bytes, .urlSafe, to: &token)
     token.append(UInt8(ascii: "."))
-    Base64.url.append(payload.span.bytes, to: &token)
+    Base64.append(payload.span.bytes, .urlSafe, to: &token)
     var signature: [UInt8] = []
     HMACKey(key.span.bytes).code(of: token.span.bytes).append(to: &signature)
     token.append(UInt8(ascii: "."))
-    Base64.url.append(signature.span.bytes, to: &token)
+    Base64.append(signature.span.bytes, .urlSafe, to: &token)
     return token
 }
 
@@ -100,23 +100,6 @@ private func fuzzSettings(_ input: [UInt8]) {
     }
     if let identifier = Identifier(input.span.bytes) {
         invariant(Array(identifier.text.utf8) == input, "an identifier has two spellings")
-    }
-}
-
-private func fuzzBase64(_ input: [UInt8]) {
-    for alphabet in [Base64.url, .standard] {
-        var output = [UInt8](repeating: 0, count: input.count)
-        var count: Int?
-        do {
-            var span = output.mutableSpan
-            var raw = span.mutableBytes
-            count = alphabet.decode(input.span.bytes, 0..<input.count, into: &raw)
-        }
-        guard let count else { continue }
-        var text: [UInt8] = []
-        let decoded = Array(output[..<count])
-        alphabet.append(decoded.span.bytes, to: &text)
-        invariant(text == input, "base64 has two spellings")
     }
 }
 

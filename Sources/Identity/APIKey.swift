@@ -1,4 +1,5 @@
 import Invariant
+internal import Wire
 
 /// The permissions of a credential. A user's own token has all except `admin`.
 public struct Scopes: OptionSet, Sendable, BitwiseCopyable {
@@ -42,7 +43,7 @@ public enum APIKey {
         invariant(random.byteCount == randomBytes, "an API key is 32 random bytes")
         var text: [UInt8] = []
         text.append(ascii: "ntl_")
-        Base64.url.append(random, to: &text)
+        Base64.append(random, .urlSafe, to: &text)
         return text
     }
 
@@ -52,7 +53,9 @@ public enum APIKey {
         var scratch = InlineArray<32, UInt8>(repeating: 0)
         var span = scratch.mutableSpan
         var raw = unsafe span.mutableBytes
-        guard Base64.url.decode(text, 4..<textCount, into: &raw) == randomBytes else { return nil }
+        guard Base64.decode(text, 4..<textCount, .urlSafe, into: &raw) == randomBytes else {
+            return nil
+        }
         return .sha256(text)
     }
 }

@@ -1,5 +1,6 @@
 internal import COpenSSL
 import Invariant
+internal import Wire
 
 /// Initializes OpenSSL's providers, once. No configuration file is read: a statically linked
 /// library must not load whatever modules the machine's `openssl.cnf` names.
@@ -92,14 +93,14 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         var saltSpan = salt.mutableSpan
         var saltBytes = unsafe saltSpan.mutableBytes
         guard
-            Base64.standard.decode(encoded, dollars[2] + 1..<dollars[3], into: &saltBytes)
+            Base64.decode(encoded, dollars[2] + 1..<dollars[3], .unpadded, into: &saltBytes)
                 == Self.saltBytes
         else { return nil }
         var hash = InlineArray<32, UInt8>(repeating: 0)
         var hashSpan = hash.mutableSpan
         var hashBytes = unsafe hashSpan.mutableBytes
         guard
-            Base64.standard.decode(encoded, dollars[3] + 1..<dollars[4], into: &hashBytes)
+            Base64.decode(encoded, dollars[3] + 1..<dollars[4], .unpadded, into: &hashBytes)
                 == Digest.byteCount, let derived = Digest(hashBytes.bytes)
         else { return nil }
         self.init(cost: cost, salt: salt, derived: derived)
@@ -114,11 +115,11 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         output.append(ascii: ",p=")
         output.append(decimal: UInt64(cost.p))
         output.append(UInt8(ascii: "$"))
-        Base64.standard.append(unsafe salt.span.bytes, to: &output)
+        Base64.append(unsafe salt.span.bytes, .unpadded, to: &output)
         output.append(UInt8(ascii: "$"))
         var hash: [UInt8] = []
         derived.append(to: &hash)
-        Base64.standard.append(unsafe hash.span.bytes, to: &output)
+        Base64.append(unsafe hash.span.bytes, .unpadded, to: &output)
         return output
     }
 

@@ -70,7 +70,7 @@ public struct StoredKey: Equatable, Sendable {
         output.append(ascii: #"","hash":""#)
         var bytes: [UInt8] = []
         digest.append(to: &bytes)
-        unsafe Base64.url.append(bytes.span.bytes, to: &output)
+        unsafe Base64.append(bytes.span.bytes, .urlSafe, to: &output)
         output.append(ascii: #"","#)
         appendMembers(to: &output)
         output.append(ascii: "}")

@@ -1,3 +1,5 @@
+internal import Wire
+
 /// The limits and constants that signing and verifying share (RFC 7515 compact form, HS256).
 public enum Token {
     /// Longer tokens are refused unread. Ours are under 400 bytes, even with a 64-byte name.
@@ -55,11 +57,11 @@ public struct TokenSigner: ~Copyable {
         token.reserveCapacity(512)
         token.append(ascii: Token.header)
         token.append(UInt8(ascii: "."))
-        Base64.url.append(unsafe payload.span.bytes, to: &token)
+        Base64.append(unsafe payload.span.bytes, .urlSafe, to: &token)
         var signature: [UInt8] = []
         key.code(of: unsafe token.span.bytes).append(to: &signature)
         token.append(UInt8(ascii: "."))
-        Base64.url.append(unsafe signature.span.bytes, to: &token)
+        Base64.append(unsafe signature.span.bytes, .urlSafe, to: &token)
         return token
     }
 }
@@ -94,7 +96,7 @@ public struct TokenVerifier: ~Copyable {
         var scratch = InlineArray<1536, UInt8>(repeating: 0)
         var output = scratch.mutableSpan
         var raw = unsafe output.mutableBytes
-        guard let count = Base64.url.decode(token, parts.payload, into: &raw) else {
+        guard let count = Base64.decode(token, parts.payload, .urlSafe, into: &raw) else {
             return .refused(.malformed)
         }
         guard let claims = Claims(raw.bytes.extracting(0..<count)) else {
@@ -140,7 +142,7 @@ public struct TokenVerifier: ~Copyable {
         var given = InlineArray<32, UInt8>(repeating: 0)
         var span = given.mutableSpan
         var raw = unsafe span.mutableBytes
-        guard Base64.url.decode(token, parts.signature, into: &raw) == Digest.byteCount,
+        guard Base64.decode(token, parts.signature, .urlSafe, into: &raw) == Digest.byteCount,
             let signature = Digest(raw.bytes)
         else { return false }
         let message = token.extracting(0..<parts.payload.upperBound)
@@ -158,7 +160,7 @@ public struct TokenVerifier: ~Copyable {
         var scratch = InlineArray<192, UInt8>(repeating: 0)
         var span = scratch.mutableSpan
         var raw = unsafe span.mutableBytes
-        guard let count = Base64.url.decode(token, range, into: &raw) else { return false }
+        guard let count = Base64.decode(token, range, .urlSafe, into: &raw) else { return false }
         let header = raw.bytes.extracting(0..<count)
         var object = FlatObject(header)
         var algorithmSeen = false

@@ -1,4 +1,5 @@
 import Testing
+import Wire
 
 @testable import Identity
 
@@ -35,13 +36,13 @@ private func made(
     _ payload: String, header: String = #"{"alg":"HS256","typ":"JWT"}"#, with key: [UInt8] = key
 ) -> String {
     var token: [UInt8] = []
-    Base64.url.append(Array(header.utf8).span.bytes, to: &token)
+    Base64.append(Array(header.utf8).span.bytes, .urlSafe, to: &token)
     token.append(UInt8(ascii: "."))
-    Base64.url.append(Array(payload.utf8).span.bytes, to: &token)
+    Base64.append(Array(payload.utf8).span.bytes, .urlSafe, to: &token)
     var signature: [UInt8] = []
     HMACKey(key.span.bytes).code(of: token.span.bytes).append(to: &signature)
     token.append(UInt8(ascii: "."))
-    Base64.url.append(signature.span.bytes, to: &token)
+    Base64.append(signature.span.bytes, .urlSafe, to: &token)
     return String(decoding: token, as: UTF8.self)
 }
 
@@ -169,7 +170,7 @@ private let inForce = #""exp":1800003600"#
         let parts = Samples.es256.split(separator: ".")
         for name in ["RS256", "EdDSA", "HS256"] {
             var header: [UInt8] = []
-            Base64.url.append(Array(#"{"alg":"\#(name)"}"#.utf8).span.bytes, to: &header)
+            Base64.append(Array(#"{"alg":"\#(name)"}"#.utf8).span.bytes, .urlSafe, to: &header)
             let token = String(decoding: header, as: UTF8.self) + "." + parts[1] + "." + parts[2]
             #expect(subject(verdict(token, keys: try keys())) == nil)
         }
@@ -294,6 +295,12 @@ private let inForce = #""exp":1800003600"#
         (#"{"keys":7}"#, #"has a member "keys" that is no array"#),
         ("-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n", "BEGIN PUBLIC KEY"),
         (Samples.shortKey, "neither RSA of 2048 bits or more"),
+        (#"{"kty":"RSA","n":"AA","e":"AQAB"}"#, "has no public key"),
+        // This point is not on the curve.
+        (
+            #"{"kty":"EC","crv":"P-256","x":"AQAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA","y":"AQAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA"}"#,
+            "has no public key"
+        ),
     ])
     func `that are of no use say why`(_ file: String, _ reason: String) {
         do {

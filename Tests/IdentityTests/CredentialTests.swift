@@ -96,33 +96,4 @@ private func digest(_ key: [UInt8]) -> Digest? { APIKey.digest(of: key.span.byte
     func `refuses what is no identifier`(_ text: String) {
         #expect(Identifier(Array(text.utf8).span.bytes) == nil)
     }
-
-    @Test func `base64 has one spelling for each content`() {
-        for count in 0...64 {
-            let bytes = (0..<count).map { UInt8(truncatingIfNeeded: $0 &* 151 &+ count) }
-            var text: [UInt8] = []
-            Base64.url.append(bytes.span.bytes, to: &text)
-            #expect(text.count == Base64.encodedCount(count))
-            #expect(decoded(text) == bytes)
-            #expect(decoded(text + [UInt8(ascii: "=")]) == nil)
-            if count % 3 != 0 {
-                text[text.count - 1] += 1
-                #expect(decoded(text) == nil)
-            }
-        }
-        for text in ["A", "AAAAA", "A+AA", "A/AA", "A AA", "AA==", "\0AAA", "AB", "AAB"] {
-            #expect(decoded(Array(text.utf8)) == nil, "\(text)")
-        }
-    }
-
-    private func decoded(_ text: [UInt8]) -> [UInt8]? {
-        var output = [UInt8](repeating: 0, count: 64)
-        var count: Int?
-        do {
-            var span = output.mutableSpan
-            var raw = span.mutableBytes
-            count = Base64.url.decode(text.span.bytes, 0..<text.count, into: &raw)
-        }
-        return count.map { Array(output.prefix($0)) }
-    }
 }

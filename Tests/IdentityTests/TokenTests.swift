@@ -1,17 +1,18 @@
 import Testing
+import Wire
 
 @testable import Identity
 
 /// Makes tokens nobody would issue: any header, any payload, rightly signed.
 private func forged(header: String, payload: String, with key: [UInt8] = key) -> [UInt8] {
     var token: [UInt8] = []
-    Base64.url.append(Array(header.utf8).span.bytes, to: &token)
+    Base64.append(Array(header.utf8).span.bytes, .urlSafe, to: &token)
     token.append(UInt8(ascii: "."))
-    Base64.url.append(Array(payload.utf8).span.bytes, to: &token)
+    Base64.append(Array(payload.utf8).span.bytes, .urlSafe, to: &token)
     var signature: [UInt8] = []
     HMACKey(key.span.bytes).code(of: token.span.bytes).append(to: &signature)
     token.append(UInt8(ascii: "."))
-    Base64.url.append(signature.span.bytes, to: &token)
+    Base64.append(signature.span.bytes, .urlSafe, to: &token)
     return token
 }
 
@@ -144,9 +145,9 @@ private var goodPayload: String {
 
     @Test func `an unsigned token is refused`() {
         var token: [UInt8] = []
-        Base64.url.append(Array(#"{"alg":"none"}"#.utf8).span.bytes, to: &token)
+        Base64.append(Array(#"{"alg":"none"}"#.utf8).span.bytes, .urlSafe, to: &token)
         token.append(UInt8(ascii: "."))
-        Base64.url.append(Array(goodPayload.utf8).span.bytes, to: &token)
+        Base64.append(Array(goodPayload.utf8).span.bytes, .urlSafe, to: &token)
         token.append(UInt8(ascii: "."))
         #expect(verify(token) == .refused(.unsupportedHeader))
         let good = signed(claims())
@@ -245,7 +246,7 @@ private var goodPayload: String {
         var output = [UInt8](repeating: 0, count: 64)
         var span = output.mutableSpan
         var raw = span.mutableBytes
-        #expect(Base64.url.decode(text.span.bytes, 0..<text.count, into: &raw) == 64)
+        #expect(Base64.decode(text.span.bytes, 0..<text.count, .urlSafe, into: &raw) == 64)
         return output
     }
 }

@@ -11,6 +11,7 @@ import Testing
     func `gives RFC 4648's test vectors`(_ text: String, _ standard: String, _ urlSafe: String) {
         #expect(encoded(Array(text.utf8), .standard) == standard)
         #expect(encoded(Array(text.utf8), .urlSafe) == urlSafe)
+        #expect(encoded(Array(text.utf8), .unpadded) == urlSafe)
         #expect(decoded(standard, .standard) == Array(text.utf8))
         #expect(decoded(urlSafe, .urlSafe) == Array(text.utf8))
     }
@@ -18,7 +19,10 @@ import Testing
     @Test func `tells the two alphabets apart`() {
         #expect(encoded([0xFB, 0xEF, 0xFF], .standard) == "++//")
         #expect(encoded([0xFB, 0xEF, 0xFF], .urlSafe) == "--__")
+        #expect(encoded([0xFB, 0xEF, 0xFF], .unpadded) == "++//")
         #expect(decoded("++//", .urlSafe) == nil)
+        #expect(decoded("--__", .unpadded) == nil)
+        #expect(decoded("Zg==", .unpadded) == nil)
         #expect(decoded("--__", .standard) == nil)
     }
 
@@ -26,7 +30,7 @@ import Testing
         var random = JSONRandom(seed: 5)
         for count in 0..<300 {
             let bytes = random.bytes(count)
-            for alphabet in [Base64.Alphabet.standard, .urlSafe] {
+            for alphabet in [Base64.Alphabet.standard, .unpadded, .urlSafe] {
                 let text = encoded(bytes, alphabet)!
                 #expect(text.utf8.count == Base64.encodedCount(count, alphabet))
                 #expect(decoded(text, alphabet) == bytes)

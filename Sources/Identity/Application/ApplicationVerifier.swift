@@ -1,3 +1,5 @@
+internal import Wire
+
 public enum ApplicationVerdict: Equatable, Sendable {
     case valid(ApplicationClaims)
     case refused(TokenRefusal)
@@ -155,7 +157,7 @@ public struct ApplicationVerifier: ~Copyable {
         var output = [UInt8](repeating: 0, count: range.count)
         var span = output.mutableSpan
         var raw = unsafe span.mutableBytes
-        guard let count = Base64.url.decode(token, range, into: &raw) else { return nil }
+        guard let count = Base64.decode(token, range, .urlSafe, into: &raw) else { return nil }
         return Array(output.prefix(count))
     }
 }

@@ -52,7 +52,8 @@ struct JSONObject {
         var output = [UInt8](repeating: 0, count: text.count)
         var span = output.mutableSpan
         var raw = unsafe span.mutableBytes
-        guard let count = unsafe Base64.url.decode(text.span.bytes, 0..<text.count, into: &raw)
+        guard
+            let count = unsafe Base64.decode(text.span.bytes, 0..<text.count, .urlSafe, into: &raw)
         else { return nil }
         return Array(output.prefix(count))
     }

@@ -198,24 +198,20 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
         if let use = object.text("use"), use != Array("sig".utf8) { return nil }
         let kind = object.text("kty").map { String(decoding: $0, as: UTF8.self) }
         let curve = object.text("crv").map { String(decoding: $0, as: UTF8.self) }
-        let der: [UInt8]
+        let parsed: OpaquePointer?
         switch (kind, curve) {
         case ("RSA", _):
             guard let n = object.number("n"), let e = object.number("e") else { return nil }
-            der = PublicKeyDER.rsa(modulus: n, exponent: e)
+            unsafe parsed = rsaKey(modulus: n, exponent: e)
         case ("EC", "P-256"):
             guard let x = object.number("x"), let y = object.number("y"), x.count == 32,
                 y.count == 32
             else { return nil }
-            der = PublicKeyDER.p256(x, y)
+            unsafe parsed = p256Key(x, y)
         case ("OKP", "Ed25519"):
             guard let x = object.number("x"), x.count == 32 else { return nil }
-            der = PublicKeyDER.ed25519(x)
+            unsafe parsed = EVP_PKEY_new_raw_public_key(EVP_PKEY_ED25519, nil, x, x.count)
         default: return nil
-        }
-        let parsed = unsafe der.withUnsafeBufferPointer { bytes in
-            var start = bytes.baseAddress
-            return unsafe d2i_PUBKEY(nil, &start, bytes.count)
         }
         guard let key = unsafe parsed else {
             ERR_clear_error()
@@ -229,6 +225,54 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
             return nil
         }
         return unsafe Key(algorithm: algorithm, name: object.text("kid"), key: key)
+    }
+
+    private static func rsaKey(modulus: [UInt8], exponent: [UInt8]) -> OpaquePointer? {
+        let n = unsafe BN_bin2bn(modulus, Int32(clamping: modulus.count), nil)
+        defer { unsafe BN_free(n) }
+        let e = unsafe BN_bin2bn(exponent, Int32(clamping: exponent.count), nil)
+        defer { unsafe BN_free(e) }
+        guard unsafe n != nil, unsafe e != nil else { return nil }
+        return unsafe makeKey("RSA") { builder in
+            unsafe OSSL_PARAM_BLD_push_BN(builder, lasting("n"), n) == 1
+                && OSSL_PARAM_BLD_push_BN(builder, lasting("e"), e) == 1
+        }
+    }
+
+    /// OpenSSL refuses a point that is not on the curve.
+    private static func p256Key(_ x: [UInt8], _ y: [UInt8]) -> OpaquePointer? {
+        // 4 marks a point that is not compressed (RFC 5480 section 2.2).
+        let point: [UInt8] = [4] + x + y
+        return unsafe point.withUnsafeBytes { point in
+            unsafe makeKey("EC") { builder in
+                unsafe OSSL_PARAM_BLD_push_utf8_string(
+                    builder, lasting("group"), lasting("P-256"), 0) == 1
+                    && OSSL_PARAM_BLD_push_octet_string(
+                        builder, lasting("pub"), point.baseAddress, point.count) == 1
+            }
+        }
+    }
+
+    /// Makes a public key of the parameters that `push` adds. The builder copies nothing, so their
+    /// names and values must live until this returns.
+    private static func makeKey(_ kind: String, push: (OpaquePointer) -> Bool) -> OpaquePointer? {
+        guard let builder = unsafe OSSL_PARAM_BLD_new() else { return nil }
+        defer { unsafe OSSL_PARAM_BLD_free(builder) }
+        guard unsafe push(builder), let parameters = unsafe OSSL_PARAM_BLD_to_param(builder)
+        else { return nil }
+        defer { unsafe OSSL_PARAM_free(parameters) }
+        guard let context = unsafe EVP_PKEY_CTX_new_from_name(nil, kind, nil) else { return nil }
+        defer { unsafe EVP_PKEY_CTX_free(context) }
+        var key: OpaquePointer? = nil
+        guard unsafe EVP_PKEY_fromdata_init(context) == 1,
+            unsafe EVP_PKEY_fromdata(context, &key, publicKeySelection, parameters) == 1
+        else { return nil }
+        return unsafe key
+    }
+
+    /// A C string that outlives the call that it is passed to.
+    private static func lasting(_ text: StaticString) -> UnsafePointer<CChar> {
+        unsafe UnsafeRawPointer(text.utf8Start).assumingMemoryBound(to: CChar.self)
     }
 }
 

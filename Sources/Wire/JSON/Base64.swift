@@ -1,5 +1,5 @@
-/// Base64 (RFC 4648): the padded standard alphabet for bytes shown in JSON, and the URL-safe one
-/// without padding for tokens (RFC 7515 §2).
+/// Base64 (RFC 4648): the padded standard alphabet for bytes shown in JSON, the same without
+/// padding for password hashes, and the URL-safe one without padding for tokens (RFC 7515 §2).
 ///
 /// Decoding is strict, so that a byte sequence has one encoding: no white space, no missing or
 /// extra padding, no stray bits at the end. Otherwise two encodings of one signature would count as
@@ -11,6 +11,8 @@ public enum Base64 {
     public enum Alphabet: Sendable {
         /// `+` and `/`, padded with `=` to a multiple of four.
         case standard
+        /// `+` and `/`, never padded.
+        case unpadded
         /// `-` and `_`, never padded.
         case urlSafe
     }
@@ -19,7 +21,7 @@ public enum Base64 {
     public static func encodedCount(_ count: Int, _ alphabet: Alphabet) -> Int {
         switch alphabet {
         case .standard: (count + 2) / 3 * 4
-        case .urlSafe: (count * 4 + 2) / 3
+        case .unpadded, .urlSafe: (count * 4 + 2) / 3
         }
     }
 
@@ -111,6 +113,29 @@ public enum Base64 {
         return wrong == 0 ? count : nil
     }
 
+    public static func append(_ bytes: RawSpan, _ alphabet: Alphabet, to output: inout [UInt8]) {
+        let start = output.count
+        output.append(contentsOf: repeatElement(0, count: encodedCount(bytes.byteCount, alphabet)))
+        _ = unsafe output.withUnsafeMutableBytes { output in
+            unsafe bytes.withUnsafeBytes {
+                unsafe encode(
+                    $0, alphabet, into: UnsafeMutableRawBufferPointer(rebasing: output[start...]))
+            }
+        }
+    }
+
+    /// Decodes a part of `text` into the start of `output`.
+    public static func decode(
+        _ text: RawSpan, _ range: Range<Int>, _ alphabet: Alphabet,
+        into output: inout MutableRawSpan
+    ) -> Int? {
+        unsafe output.withUnsafeMutableBytes { output in
+            unsafe text.withUnsafeBytes {
+                unsafe decode(UnsafeRawBufferPointer(rebasing: $0[range]), alphabet, into: output)
+            }
+        }
+    }
+
     // MARK: Eight characters
 
     private static var ones: UInt64 { 0x0101_0101_0101_0101 }
@@ -134,7 +159,7 @@ public enum Base64 {
         values = (values & 0x00FF_F000_00FF_F000) << 4 | values & 0x0000_0FFF_0000_0FFF
         values = (values & 0x0FC0_0FC0_0FC0_0FC0) << 2 | values & 0x003F_003F_003F_003F
         // Adds the offset of each alphabet range from the previous one. No sum overflows its byte.
-        let isStandard = alphabet == .standard
+        let isStandard = alphabet != .urlSafe
         let more =
             values &+ 0x41 &* ones &+ 6 &* atLeast(26, values)
             &+ (isStandard ? 3 : 49) &* atLeast(63, values)
@@ -155,7 +180,7 @@ public enum Base64 {
         let values: UInt64
         let known: UInt64
         switch alphabet {
-        case .standard:
+        case .standard, .unpadded:
             let plus = within(0x2B, 0x2B, codes)
             let slash = within(0x2F, 0x2F, codes)
             known = upper | lower | digit | plus | slash
