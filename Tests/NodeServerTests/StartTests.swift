@@ -4,7 +4,7 @@ import Testing
 
 @Suite(.serialized) struct `Starting` {
     @Test func `help and version are printed and end well`() throws {
-        let help = try Server.run(["--help"])
+        let help = try Server.run(["--help-all"])
         #expect(help.exit == .code(0))
         for flag in ["--dir", "--io", "--shards", "--max-connections", "--header-timeout"] {
             #expect(help.output.contains(flag))
