@@ -8,7 +8,7 @@ extension Option {
         Option(
             "LISTEN", .node, .address(ports: 0...65535) { $0.listen = $1 },
             default: .value("127.0.0.1:6660"), way: .position,
-            brief: "Where to listen; :6660 is every address.",
+            brief: "HOST:PORT, or :PORT for every address.",
             doc: "Where to listen. 8080 is 127.0.0.1:8080, for this machine alone; :8080 is every "
                 + "IPv4 address it has; port 0 lets the kernel choose."),
         Option(
@@ -69,7 +69,7 @@ extension Option {
                 + "then get 503 or -OOM."),
         Option(
             "eviction", .node, .choice { $0.eviction = $1 }, default: .value("none"),
-            brief: "Whether a full node deletes old records.",
+            brief: "Whether a full node deletes unused records.",
             doc: "What happens at --max-memory: with none, writes get 507 or -OOM and reads go "
                 + "on; with lru, the records that were not used for the longest time are deleted."),
         Option(
@@ -301,7 +301,6 @@ extension Option {
     private static let log: [Option] = [
         Option(
             "log-level", .log, .choice { $0.logLevel = $1 }, default: .value("info"),
-            brief: "What is logged.",
             doc: "Events below this level are not logged. The log goes to stderr."),
         Option(
             "log-format", .log, .choice { $0.logFormat = $1 }, default: .value("text"),

@@ -26,11 +26,11 @@ enum TokenCommand {
           curl -H "Authorization: Bearer $(needletail token --admin)" 127.0.0.1:6660/admin/users
           needletail token --sub device-7 --read devices/device-7 --for 30d
 
-          --sub NAME                        Whom the token speaks for. Records written with it show app:NAME.
+          --sub NAME                        The user or device. Records written with it show app:NAME.
           --read TOPIC                      A key that it may read in tables with the rule granted, as in
-                                            devices/device-7, or rooms/7/* for all that begin so. Repeatable.
+                                            devices/device-7, or rooms/7/* for a prefix. Repeatable.
           --write TOPIC                     The same for writing.
-          --for TIME                        How long it is good for. Default: 1h.
+          --for TIME                        How long it is valid. Default: 1h.
           --admin                           The token is an admin's.
           --dir PATH                        The node's directory. Default: ./data.
 

@@ -41,15 +41,20 @@ def places(r, redis, ours, count):
     yield added, redis.ask(added), ours.ask(added)
     size = lambda: 10 ** r.choice([r.uniform(0, 8), r.uniform(5, 7.5)])
     for _ in range(count):
-        (longitude, latitude), radius = point(r), size()
+        longitude, latitude = point(r)
         center = [b"GEOSEARCH", b"world", b"FROMLONLAT", number(longitude), number(latitude)]
-        is_box = r.random() < 0.5
-        words = center + ([b"BYBOX", number(size()), number(size())] if is_box else [b"BYRADIUS", number(radius)]) + [b"m"]
+        box = lambda width, height: center + [b"BYBOX", number(width), number(height), b"m"]
+        is_box, width, reach = r.random() < 0.5, size(), size()
+        words = box(width, 2 * reach) if is_box else center + [b"BYRADIUS", number(reach), b"m"]
         expected = redis.ask(words)
-        # Redis misses some places of a circle around a pole. So it measures all, and we select.
-        if not is_box and abs(latitude) + math.degrees(radius / EARTH_RADIUS_M) >= 90:
-            measured = redis.ask(center + [b"BYRADIUS", b"1e8", b"m", b"WITHDIST"])
-            expected = {*expected, *(name for name, distance in measured if float(distance) <= radius)}
+        # Redis misses places if a shape reaches over a pole. It misses none in a shape that is larger than the earth.
+        if abs(latitude) + math.degrees(reach / EARTH_RADIUS_M) >= 90:
+            if is_box:
+                missed = set(redis.ask(box(width, 1e9))) & set(redis.ask(box(1e9, 2 * reach)))
+            else:
+                measured = redis.ask(center + [b"BYRADIUS", b"1e9", b"m", b"WITHDIST"])
+                missed = {name for name, distance in measured if float(distance) <= reach}
+            expected = missed.union(expected)
         yield words, sorted(expected), sorted(ours.ask(words))
 
 

@@ -165,7 +165,7 @@ public struct GeoShape: Sendable {
     /// Ranges of scores that hold every place in the shape, and no place twice.
     ///
     /// They are the cells that the shape's bounds touch, on the finest grid that needs no more than
-    /// `rangesMax`. The center's cell is first, so that `COUNT n ANY` begins with near places.
+    /// `rangesMax`. Those around the center are first, so `COUNT n ANY` begins with near places.
     public var scores: [Range<Double>] {
         let corners = bounds.map { area in
             (
@@ -185,17 +185,19 @@ public struct GeoShape: Sendable {
         var bits = 0
         while count(dropping: bits) > Self.rangesMax { bits += 1 }
         let steps = Geohash.stepsMax - bits
-        let first = Geohash(center, steps: steps).scores
-        var others: [Range<Double>] = []
+        var cells: [Range<Double>] = []
         for (low, high) in corners {
             for x in (low.x >> bits)...(high.x >> bits) {
                 for y in (low.y >> bits)...(high.y >> bits) {
                     let scores = Geohash(steps: steps, x: x, y: y).scores
-                    if scores != first, !others.contains(scores) { others.append(scores) }
+                    if !cells.contains(scores) { cells.append(scores) }
                 }
             }
         }
-        return [first] + others.sorted { $0.lowerBound < $1.lowerBound }
+        cells.sort { $0.lowerBound < $1.lowerBound }
+        // The center's cell on the next coarser grid, but never the whole map.
+        let near = Geohash(center, steps: max(steps - 1, 1)).scores
+        return cells.filter { near.overlaps($0) } + cells.filter { !near.overlaps($0) }
     }
 
     /// The smallest cell at a point, or at the nearest edge of the map.
