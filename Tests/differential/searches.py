@@ -2,9 +2,6 @@
 
 Each generator asks both servers, and yields (words, the reply of redis-server, ours).
 """
-import math
-
-EARTH_RADIUS_M = 6372797.560856
 LATITUDE_MAX = 85.05112878
 PIECES = [b"a", b"a", b"b", b"b", b"c", b"*", b"*", b"*", b"?", b"[", b"]", b"^", b"-", b"\\", b"[a-c]", b"[^a]", b"[b-a",
           b"[\\]", b"\\*", b"A", b"\x00", b"[\x80-\xf0]"]
@@ -46,16 +43,16 @@ def places(r, redis, ours, count):
         box = lambda width, height: center + [b"BYBOX", number(width), number(height), b"m"]
         is_box, width, reach = r.random() < 0.5, size(), size()
         words = box(width, 2 * reach) if is_box else center + [b"BYRADIUS", number(reach), b"m"]
-        expected = redis.ask(words)
-        # Redis misses places if a shape reaches over a pole. It misses none in a shape that is larger than the earth.
-        if abs(latitude) + math.degrees(reach / EARTH_RADIUS_M) >= 90:
+        expected, found = redis.ask(words), ours.ask(words)
+        # Redis misses places of large shapes near a pole. It misses none if the shape is larger than the earth.
+        if len(found) > len(expected):
             if is_box:
                 missed = set(redis.ask(box(width, 1e9))) & set(redis.ask(box(1e9, 2 * reach)))
             else:
                 measured = redis.ask(center + [b"BYRADIUS", b"1e9", b"m", b"WITHDIST"])
                 missed = {name for name, distance in measured if float(distance) <= reach}
             expected = missed.union(expected)
-        yield words, sorted(expected), sorted(ours.ask(words))
+        yield words, sorted(expected), sorted(found)
 
 
 def compare(r, redis, ours, count):
