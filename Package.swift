@@ -55,10 +55,8 @@ let package = Package(
         .target(name: "CGlibc"),
         .target(name: "CPostgres"),
         .target(
-            name: "CLua", exclude: ["README.md", "LICENSE"],
-            // As it was published, warnings included. A debug build of it would run no script in time.
-            cSettings: [.unsafeFlags(["-w", "-O2"])]),
-        .target(name: "CScripts", dependencies: ["CLua"], cSettings: [.unsafeFlags(["-O2"])]),
+            name: "CScripts", cSettings: [.unsafeFlags(["-O2"])],
+            linkerSettings: [.linkedLibrary(":liblua5.1.a")]),
         .target(
             name: "Machine", dependencies: ["CLiburing", "CMachine"], exclude: ["README.md"],
             swiftSettings: strict,

@@ -2,225 +2,197 @@
 
 #include "state.h"
 
+#include <ctype.h>
 #include <math.h>
+#include <stdlib.h>
 #include <string.h>
 
 // MARK: struct
 
-// How a format string is read: the order of bytes, and to what values are aligned.
-struct layout {
-    lua_State *L;
-    const char *at;
-    int is_big;
-    size_t align;
+// A format is a row of fields, each a letter with an optional number.
+enum kind { UNKNOWN, SIGNED, UNSIGNED, FLOAT, FILLER, CHARACTERS, ZERO_ENDED };
+
+static const struct {
+    unsigned char kind, bytes;
+} letters[256] = {
+    ['b'] = {SIGNED, 1}, ['h'] = {SIGNED, 2}, ['i'] = {SIGNED, 4}, ['l'] = {SIGNED, 8},
+    ['B'] = {UNSIGNED, 1}, ['H'] = {UNSIGNED, 2}, ['I'] = {UNSIGNED, 4}, ['L'] = {UNSIGNED, 8},
+    ['T'] = {UNSIGNED, 8}, ['f'] = {FLOAT, 4}, ['d'] = {FLOAT, 8},
+    ['x'] = {FILLER, 1}, ['c'] = {CHARACTERS, 1}, ['s'] = {ZERO_ENDED, 0},
 };
 
-static size_t digits(struct layout *f, size_t otherwise) {
-    if (*f->at < '0' || *f->at > '9') return otherwise;
-    size_t value = 0;
-    while (*f->at >= '0' && *f->at <= '9') {
-        value = value * 10 + (size_t)(*f->at++ - '0');
-        if (value > 0x7FFFFFFF) luaL_error(f->L, "integral size overflow");
-    }
-    return value;
+enum { INTEGER_BYTES_MAX = 32 };
+
+// A walk through a format, and through the bytes that it describes.
+struct walk {
+    lua_State *L;
+    const char *format;
+    int is_big_endian;
+    size_t alignment;
+    // The current field. `bytes` is 0 if the value decides the length.
+    enum kind kind;
+    size_t start, bytes;
+};
+
+static struct walk begin_walk(lua_State *L) {
+    return (struct walk){.L = L, .format = luaL_checkstring(L, 1), .alignment = 1};
 }
 
-// The next option that stands for a value, with its size; 0 at the end.
-static int next_option(struct layout *f, size_t *size) {
-    for (;;) {
-        int option = *f->at;
-        if (!option) return 0;
-        f->at++;
-        switch (option) {
-        case ' ': continue;
-        case '<': f->is_big = 0; continue;
-        case '>': f->is_big = 1; continue;
-        case '!':
-            f->align = digits(f, 8);
-            if (f->align == 0 || (f->align & (f->align - 1)) != 0) {
-                luaL_error(f->L, "alignment %d is not a power of 2", (int)f->align);
-            }
-            continue;
-        case 'b': case 'B': case 'x': *size = 1; return option;
-        case 'h': case 'H': *size = 2; return option;
-        case 'l': case 'L': case 'T': case 'd': *size = 8; return option;
-        case 'f': *size = 4; return option;
-        case 's': *size = 0; return option;
-        case 'c': *size = digits(f, 1); return option;
-        case 'i': case 'I':
-            *size = digits(f, 4);
-            if (*size > 32) {
-                luaL_error(
-                    f->L, "integral size %d is larger than limit of %d", (int)*size, 32);
-            }
-            return option;
-        default: {
-            char text[] = "invalid format option '?'";
-            text[sizeof text - 3] = (char)option;
-            luaL_argerror(f->L, 1, text);
-        }
+// Leaves `number` as it is if the format has none here.
+static void read_number(struct walk *w, size_t *number) {
+    if (!isdigit((unsigned char)*w->format)) return;
+    char *end;
+    *number = strtoul(w->format, &end, 10);
+    w->format = end;
+    if (*number > INT32_MAX) luaL_error(w->L, "integral size overflow");
+}
+
+// Goes past the current field to the next. 0: there is none, and `start` is the end of the last.
+static int next_field(struct walk *w) {
+    w->start += w->bytes;
+    unsigned char letter;
+    while ((letter = (unsigned char)*w->format++) && strchr(" <>!", letter)) {
+        if (letter == '<' || letter == '>') w->is_big_endian = letter == '>';
+        if (letter != '!') continue;
+        w->alignment = 8;
+        read_number(w, &w->alignment);
+        if (__builtin_popcountl(w->alignment) != 1) {
+            luaL_error(w->L, "alignment %d is not a power of 2", (int)w->alignment);
         }
     }
-}
-
-static size_t padding(const struct layout *f, size_t at, int option, size_t size) {
-    if (size == 0 || option == 'c') return 0;
-    if (size > f->align) size = f->align;
-    return (size - (at & (size - 1))) & (size - 1);
-}
-
-static void put(luaL_Buffer *b, uint64_t value, size_t size, int is_big) {
-    for (size_t i = 0; i < size; i++) {
-        size_t place = is_big ? size - 1 - i : i;
-        luaL_addchar(b, (char)(place < 8 ? value >> 8 * place : 0));
+    if (!letter) return 0;
+    w->kind = letters[letter].kind;
+    w->bytes = letters[letter].bytes;
+    if (w->kind == UNKNOWN) {
+        luaL_argerror(w->L, 1, lua_pushfstring(w->L, "invalid format option '%c'", letter));
     }
-}
-
-static uint64_t get(const unsigned char *at, size_t size, int is_big) {
-    uint64_t value = 0;
-    for (size_t i = 0; i < size; i++) value = value << 8 | at[is_big ? i : size - 1 - i];
-    return value;
-}
-
-// What C leaves undefined for numbers that do not fit is some number here.
-static uint64_t whole(double number) {
-    if (number >= -9223372036854775808.0 && number < 9223372036854775808.0) {
-        return (uint64_t)(int64_t)number;
+    if (strchr("iIc", letter)) read_number(w, &w->bytes);
+    if (w->kind == CHARACTERS || w->bytes == 0) return 1;
+    if (w->bytes > INTEGER_BYTES_MAX) {
+        luaL_error(
+            w->L, "integral size %d is larger than limit of %d", (int)w->bytes, INTEGER_BYTES_MAX);
     }
-    return number >= 0 && number < 18446744073709551616.0 ? (uint64_t)number : (uint64_t)INT64_MIN;
-}
-
-static int struct_pack(lua_State *L) {
-    struct layout f = {L, luaL_checkstring(L, 1), 0, 1};
-    luaL_Buffer b;
-    int argument = 2, option;
-    size_t count = 0, size;
-    lua_pushnil(L);  // Between the arguments and what the buffer keeps on the stack.
-    luaL_buffinit(L, &b);
-    while ((option = next_option(&f, &size))) {
-        size_t gap = padding(&f, count, option, size);
-        count += gap + size;
-        while (gap--) luaL_addchar(&b, 0);
-        switch (option) {
-        case 'x': luaL_addchar(&b, 0); break;
-        case 'f': {
-            float value = (float)luaL_checknumber(L, argument++);
-            uint32_t bits;
-            memcpy(&bits, &value, 4);
-            put(&b, bits, 4, f.is_big);
-            break;
-        }
-        case 'd': {
-            double value = luaL_checknumber(L, argument++);
-            uint64_t bits;
-            memcpy(&bits, &value, 8);
-            put(&b, bits, 8, f.is_big);
-            break;
-        }
-        case 'c': case 's': {
-            size_t length;
-            const char *text = luaL_checklstring(L, argument++, &length);
-            if (size == 0) {
-                size = length;
-                count += length;
-            }
-            luaL_argcheck(L, length >= size, argument, "string too short");
-            luaL_addlstring(&b, text, size);
-            if (option == 's') {
-                luaL_addchar(&b, 0);
-                count++;
-            }
-            break;
-        }
-        default: put(&b, whole(luaL_checknumber(L, argument++)), size, f.is_big);
-        }
-    }
-    luaL_pushresult(&b);
+    size_t unit = w->bytes < w->alignment ? w->bytes : w->alignment;
+    w->start = (w->start + unit - 1) / unit * unit;
     return 1;
 }
 
-static int struct_unpack(lua_State *L) {
-    struct layout f = {L, luaL_checkstring(L, 1), 0, 1};
-    size_t count, size;
-    const char *text = luaL_checklstring(L, 2, &count);
-    const unsigned char *data = (const unsigned char *)text;
-    lua_Integer first = luaL_optinteger(L, 3, 1);
-    luaL_argcheck(L, first > 0, 3, "offset must be 1 or greater");
-    size_t at = (size_t)first - 1;
-    int values = 0, option;
-    while ((option = next_option(&f, &size))) {
-        size_t gap = padding(&f, at, option, size);
-        luaL_argcheck(
-            L, at <= count && gap <= count - at && size <= count - at - gap, 2,
-            "data string too short");
-        at += gap;
-        luaL_checkstack(L, 2, "too many results");
-        switch (option) {
-        case 'x': at++; continue;
-        case 'f': {
-            uint32_t bits = (uint32_t)get(data + at, 4, f.is_big);
-            float value;
-            memcpy(&value, &bits, 4);
-            lua_pushnumber(L, value);
-            break;
+// Where the field has its byte of this significance. 0 is the lowest.
+static size_t place_of(const struct walk *w, size_t significance) {
+    return w->start + (w->is_big_endian ? w->bytes - 1 - significance : significance);
+}
+
+union number_bits {
+    uint64_t all;
+    uint32_t half;
+    double wide;
+    float narrow;
+};
+
+static uint64_t bits_of_number(const struct walk *w, double number) {
+    if (w->kind == FLOAT && w->bytes == 4) return (union number_bits){.narrow = (float)number}.half;
+    if (w->kind == FLOAT) return (union number_bits){.wide = number}.all;
+    // C leaves the conversion undefined for a number that does not fit.
+    if (!(number >= -0x1p63 && number < 0x1p64)) return (uint64_t)INT64_MIN;
+    return number < 0 ? (uint64_t)(int64_t)number : (uint64_t)number;
+}
+
+static double number_of_bits(const struct walk *w, uint64_t all) {
+    if (w->kind == FLOAT && w->bytes == 4) return (union number_bits){.half = (uint32_t)all}.narrow;
+    if (w->kind == FLOAT) return (union number_bits){.all = all}.wide;
+    if (w->kind == UNSIGNED) return (double)all;
+    int unused = w->bytes > 0 && w->bytes < 8 ? 64 - 8 * (int)w->bytes : 0;
+    return (double)((int64_t)(all << unused) >> unused);
+}
+
+// Lengthens the result with zeros to the end of the current field, and returns its first byte.
+static char *cover_field(const struct walk *w, script *s) {
+    size_t end = w->start + w->bytes, more = end - s->scratch.count;
+    // One byte more, so that an empty result has an address too.
+    char *added = end <= s->used_max ? bytes_room(&s->scratch, more + 1) : NULL;
+    if (!added) luaL_error(w->L, "not enough memory");
+    memset(added, 0, more);
+    s->scratch.count = end;
+    return s->scratch.at;
+}
+
+static int struct_pack(lua_State *L) {
+    script *s = script_of(L);
+    struct walk w = begin_walk(L);
+    s->scratch.count = 0;
+    for (int value = 2; next_field(&w); value += w.kind != FILLER) {
+        if (w.kind == FILLER) {
+            cover_field(&w, s);
+        } else if (w.kind == CHARACTERS || w.kind == ZERO_ENDED) {
+            size_t count;
+            const char *text = luaL_checklstring(L, value, &count);
+            // Redis names the argument after the short one.
+            luaL_argcheck(L, count >= w.bytes, value + 1, "string too short");
+            // Each string of Lua has a zero behind it.
+            if (w.bytes == 0) w.bytes = count + (w.kind == ZERO_ENDED);
+            memcpy(cover_field(&w, s) + w.start, text, w.bytes);
+        } else {
+            uint64_t all = bits_of_number(&w, luaL_checknumber(L, value));
+            char *result = cover_field(&w, s);
+            for (size_t i = 0; i < w.bytes; i++, all >>= 8) result[place_of(&w, i)] = (char)all;
         }
-        case 'd': {
-            uint64_t bits = get(data + at, 8, f.is_big);
-            double value;
-            memcpy(&value, &bits, 8);
-            lua_pushnumber(L, value);
-            break;
-        }
-        case 'c':
-            if (size == 0) {
-                // As long as the value before it says.
-                if (values == 0 || !lua_isnumber(L, -1)) {
-                    luaL_error(L, "format 'c0' needs a previous size");
-                }
-                lua_Number wanted = lua_tonumber(L, -1);
-                lua_pop(L, 1);
-                values--;
-                luaL_argcheck(
-                    L, wanted >= 0 && wanted <= (lua_Number)(count - at), 2,
-                    "data string too short");
-                size = (size_t)wanted;
-            }
-            lua_pushlstring(L, text + at, size);
-            break;
-        case 's': {
-            const char *end = memchr(text + at, 0, count - at);
-            if (!end) luaL_error(L, "unfinished string in data");
-            size = (size_t)(end - (text + at)) + 1;
-            lua_pushlstring(L, text + at, size - 1);
-            break;
-        }
-        default: {
-            uint64_t value = get(data + at, size, f.is_big);
-            int is_signed = option == 'b' || option == 'h' || option == 'l' || option == 'i';
-            if (is_signed && size > 0 && size < 8 && value >> (8 * size - 1) & 1) {
-                value |= ~(uint64_t)0 << 8 * size;
-            }
-            lua_pushnumber(L, is_signed ? (lua_Number)(int64_t)value : (lua_Number)value);
-        }
-        }
-        at += size;
-        values++;
     }
-    lua_pushinteger(L, (lua_Integer)at + 1);
-    return values + 1;
+    lua_pushlstring(L, s->scratch.count ? s->scratch.at : "", s->scratch.count);
+    bytes_clear(&s->scratch);
+    return 1;
+}
+
+static void check_field(const struct walk *w, double bytes, size_t count) {
+    int fits = w->start <= count && bytes >= 0 && bytes <= (double)(count - w->start);
+    luaL_argcheck(w->L, fits, 2, "data string too short");
+}
+
+static int struct_unpack(lua_State *L) {
+    struct walk w = begin_walk(L);
+    size_t count;
+    const char *data = luaL_checklstring(L, 2, &count);
+    lua_Integer offset = luaL_optinteger(L, 3, 1);
+    luaL_argcheck(L, offset >= 1, 3, "offset must be 1 or greater");
+    w.start = (size_t)offset - 1;
+    int arguments = lua_gettop(L);
+    while (next_field(&w)) {
+        check_field(&w, (double)w.bytes, count);
+        luaL_checkstack(L, 2, "too many results");
+        if (w.kind == ZERO_ENDED) {
+            w.bytes = strlen(data + w.start) + 1;
+            if (w.start + w.bytes > count) return luaL_error(L, "unfinished string in data");
+            lua_pushstring(L, data + w.start);
+        } else if (w.kind == CHARACTERS) {
+            if (w.bytes == 0) {
+                // The value before it is its length, and is no result.
+                if (lua_gettop(L) == arguments || !lua_isnumber(L, -1)) {
+                    return luaL_error(L, "format 'c0' needs a previous size");
+                }
+                check_field(&w, lua_tonumber(L, -1), count);
+                w.bytes = (size_t)lua_tonumber(L, -1);
+                lua_pop(L, 1);
+            }
+            lua_pushlstring(L, data + w.start, w.bytes);
+        } else if (w.kind != FILLER) {
+            uint64_t all = 0;
+            for (size_t i = 0; i < w.bytes && i < 8; i++) {
+                all |= (uint64_t)(unsigned char)data[place_of(&w, i)] << 8 * i;
+            }
+            lua_pushnumber(L, number_of_bits(&w, all));
+        }
+    }
+    lua_pushnumber(L, (lua_Number)w.start + 1);
+    return lua_gettop(L) - arguments;
 }
 
 static int struct_size(lua_State *L) {
-    struct layout f = {L, luaL_checkstring(L, 1), 0, 1};
-    size_t count = 0, size;
-    int option;
-    while ((option = next_option(&f, &size))) {
-        if (option == 's') luaL_argerror(L, 1, "option 's' has no fixed size");
-        if (option == 'c' && size == 0) luaL_argerror(L, 1, "option 'c0' has no fixed size");
-        count += padding(&f, count, option, size) + size;
-        if (count > 0x7FFFFFFF) luaL_error(L, "integral size overflow");
+    struct walk w = begin_walk(L);
+    while (next_field(&w)) {
+        luaL_argcheck(L, w.kind != ZERO_ENDED, 1, "option 's' has no fixed size");
+        luaL_argcheck(L, w.kind != CHARACTERS || w.bytes > 0, 1, "option 'c0' has no fixed size");
     }
-    lua_pushinteger(L, (lua_Integer)count);
+    if (w.start > INT32_MAX) return luaL_error(L, "integral size overflow");
+    lua_pushnumber(L, (lua_Number)w.start);
     return 1;
 }
 

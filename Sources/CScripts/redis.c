@@ -2,7 +2,11 @@
 
 #include "state.h"
 
+// SHA1_Init and its like count as deprecated. Their successors take locks, which a script must not hold.
+#define OPENSSL_SUPPRESS_DEPRECATED
+
 #include <math.h>
+#include <openssl/sha.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -362,11 +366,11 @@ static int command(lua_State *L, int raises, int asks) {
     }
     const char *wrong = pack(L, s);
     if (wrong) return fail(L, raises, wrong);
-    s->reply = NULL;
     s->asks = asks;
     script_leave(s, SCRIPT_CALLS);
     int is_error = s->reply && *s->reply == '-';
     push_reply(L, s->reply ? s->reply : "", s->reply_count);
+    s->reply = NULL;
     return is_error && raises ? lua_error(L) : 1;
 }
 
@@ -584,35 +588,30 @@ static int global_pcall(lua_State *L) {
 
 // MARK: Chance and the collector
 
+// The library's generator is rand(3), whose one state all scripts of all users would share.
 static int math_random(lua_State *L) {
-    script *s = script_of(L);
-    s->random ^= s->random << 13;
-    s->random ^= s->random >> 7;
-    s->random ^= s->random << 17;
-    double r = (double)(s->random >> 11) / 9007199254740992.0;
-    switch (lua_gettop(L)) {
-    case 0: lua_pushnumber(L, r); break;
-    case 1: {
-        int most = luaL_checkint(L, 1);
-        luaL_argcheck(L, 1 <= most, 1, "interval is empty");
-        lua_pushnumber(L, floor(r * most) + 1);
-        break;
+    int bounds = lua_gettop(L);
+    if (bounds > 2) return luaL_error(L, "wrong number of arguments");
+    double drawn = erand48(script_of(L)->random);
+    if (bounds > 0) {
+        double least = bounds == 2 ? luaL_checkint(L, 1) : 1;
+        double choices = luaL_checkint(L, bounds) - least + 1;
+        luaL_argcheck(L, choices >= 1, bounds, "interval is empty");
+        drawn = least + floor(drawn * choices);
     }
-    case 2: {
-        int least = luaL_checkint(L, 1), most = luaL_checkint(L, 2);
-        luaL_argcheck(L, least <= most, 2, "interval is empty");
-        lua_pushnumber(L, floor(r * ((double)most - least + 1)) + least);
-        break;
-    }
-    default: return luaL_error(L, "wrong number of arguments");
-    }
+    lua_pushnumber(L, drawn);
     return 1;
 }
 
-static int math_randomseed(lua_State *L) {
-    uint64_t seed = (uint64_t)(int64_t)luaL_checkint(L, 1);
+void seed_random(script *s, uint64_t seed) {
+    // Mixed, so that neighbouring seeds give unrelated numbers.
     seed = (seed + 0x9E3779B97F4A7C15u) * 0xBF58476D1CE4E5B9u;
-    script_of(L)->random = (seed ^ seed >> 31) | 1;
+    seed ^= seed >> 31;
+    memcpy(s->random, &seed, sizeof s->random);
+}
+
+static int math_randomseed(lua_State *L) {
+    seed_random(script_of(L), (uint64_t)luaL_checkint(L, 1));
     return 0;
 }
 
@@ -684,41 +683,14 @@ void open_redis(lua_State *L) {
     lua_pop(L, 1);
 }
 
-// MARK: SHA-1, FIPS 180-4
-
-static uint32_t turned(uint32_t x, int by) { return x << by | x >> (32 - by); }
-
-static void mix(uint32_t h[5], const uint8_t block[64]) {
-    uint32_t w[80];
-    for (int i = 0; i < 16; i++) {
-        w[i] = (uint32_t)block[4 * i] << 24 | (uint32_t)block[4 * i + 1] << 16
-            | (uint32_t)block[4 * i + 2] << 8 | block[4 * i + 3];
-    }
-    for (int i = 16; i < 80; i++) w[i] = turned(w[i - 3] ^ w[i - 8] ^ w[i - 14] ^ w[i - 16], 1);
-    uint32_t a = h[0], b = h[1], c = h[2], d = h[3], e = h[4];
-    for (int i = 0; i < 80; i++) {
-        uint32_t f, k;
-        if (i < 20) f = (b & c) | (~b & d), k = 0x5A827999;
-        else if (i < 40) f = b ^ c ^ d, k = 0x6ED9EBA1;
-        else if (i < 60) f = (b & c) | (b & d) | (c & d), k = 0x8F1BBCDC;
-        else f = b ^ c ^ d, k = 0xCA62C1D6;
-        uint32_t next = turned(a, 5) + f + e + k + w[i];
-        e = d, d = c, c = turned(b, 30), b = a, a = next;
-    }
-    h[0] += a, h[1] += b, h[2] += c, h[3] += d, h[4] += e;
-}
+// MARK: SHA-1
 
 void script_sha1(const void *bytes, size_t count, char digits[41]) {
-    uint32_t h[5] = {0x67452301, 0xEFCDAB89, 0x98BADCFE, 0x10325476, 0xC3D2E1F0};
-    const uint8_t *at = bytes;
-    size_t left = count;
-    for (; left >= 64; left -= 64, at += 64) mix(h, at);
-    uint8_t last[128] = {0};
-    if (left) memcpy(last, at, left);
-    last[left] = 0x80;
-    size_t size = left < 56 ? 64 : 128;
-    for (int i = 0; i < 8; i++) last[size - 1 - (size_t)i] = (uint8_t)((uint64_t)count * 8 >> 8 * i);
-    mix(h, last);
-    if (size == 128) mix(h, last + 64);
-    for (int i = 0; i < 5; i++) snprintf(digits + 8 * i, 9, "%08x", h[i]);
+    SHA_CTX context;
+    unsigned char digest[SHA_DIGEST_LENGTH];
+    SHA1_Init(&context);
+    SHA1_Update(&context, bytes, count);
+    SHA1_Final(digest, &context);
+    for (int i = 0; i < 40; i++) digits[i] = "0123456789abcdef"[digest[i / 2] >> (i % 2 ? 0 : 4) & 15];
+    digits[40] = 0;
 }

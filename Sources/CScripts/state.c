@@ -9,26 +9,19 @@
 #include <sys/mman.h>
 #include <time.h>
 
-#if defined(__has_feature)
-#if __has_feature(address_sanitizer)
-#define ADDRESS_SANITIZER 1
+#ifdef ADDRESS_SANITIZER
 #include <sanitizer/common_interface_defs.h>
 #endif
-#if __has_feature(thread_sanitizer)
-#define THREAD_SANITIZER 1
+#ifdef THREAD_SANITIZER
 #include <sanitizer/tsan_interface.h>
-#endif
-#endif
-
-// Lua nests 200 calls of C functions, each with a buffer of a kilobyte. Pages that are not used cost nothing.
-#ifdef ADDRESS_SANITIZER
-enum { STACK_BYTES = 16 << 20, GUARD_BYTES = 1 << 16 };
-#else
-enum { STACK_BYTES = 2 << 20, GUARD_BYTES = 1 << 16 };
 #endif
 
 // The hook looks at the clock after so many instructions: every 20 to 100 microseconds.
 enum { HOOK_STEPS = 200 };
+
+// `script_compiles` keeps its thread from other work, and the parser needs quadratic time for some texts, such
+// as a long chain of `and`. This is processor time.
+enum { COMPILE_MS_MAX = 200 };
 
 // MARK: Stacks
 
@@ -154,8 +147,10 @@ static void free_inside(script *s) {
 #endif
 
 void script_leave(script *s, int state) {
+    timer_hold();
     s->state = state;
     go_out(s);
+    timer_release();
 }
 
 // MARK: Memory
@@ -166,10 +161,8 @@ struct block {
     size_t bytes;
 };
 
-static void *allocate(void *context, void *old, size_t old_bytes, size_t bytes) {
-    script *s = context;
+static void *resize(script *s, void *old, size_t bytes) {
     struct block *b = old ? (struct block *)old - 1 : NULL;
-    (void)old_bytes;
     if (bytes == 0) {
         if (b) {
             s->used -= b->bytes;
@@ -195,14 +188,26 @@ static void *allocate(void *context, void *old, size_t old_bytes, size_t bytes) 
     return made + 1;
 }
 
+static void *allocate(void *context, void *old, size_t old_bytes, size_t bytes) {
+    (void)old_bytes;
+    timer_hold();
+    void *made = resize(context, old, bytes);
+    timer_release();
+    return made;
+}
+
 char *bytes_room(struct bytes *b, size_t more) {
     if (more > b->capacity - b->count) {
         size_t capacity = b->capacity * 2 > b->count + more ? b->capacity * 2 : b->count + more;
         if (capacity < 256) capacity = 256;
+        timer_hold();
         char *at = realloc(b->at, capacity);
+        if (at) {
+            b->at = at;
+            b->capacity = capacity;
+        }
+        timer_release();
         if (!at) return NULL;
-        b->at = at;
-        b->capacity = capacity;
     }
     return b->at + b->count;
 }
@@ -218,8 +223,10 @@ int bytes_add(struct bytes *b, const void *from, size_t count) {
 void bytes_clear(struct bytes *b) {
     b->count = 0;
     if (b->capacity > 1 << 16) {
+        timer_hold();
         free(b->at);
         memset(b, 0, sizeof *b);
+        timer_release();
     }
 }
 
@@ -235,14 +242,18 @@ size_t script_bytes(const script *s) {
 
 // MARK: The state
 
+static uint64_t now_ns(clockid_t clock) {
+    struct timespec now;
+    clock_gettime(clock, &now);
+    return (uint64_t)now.tv_sec * 1000000000u + (uint64_t)now.tv_nsec;
+}
+
 static void hook(lua_State *L, lua_Debug *ignored) {
     (void)ignored;
     script *s = script_of(L);
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    if ((uint64_t)now.tv_sec * 1000000000u + (uint64_t)now.tv_nsec >= s->until_ns) {
-        script_leave(s, SCRIPT_RESTS);
-    }
+    // A reply that ran out of memory on its way into Lua is still set.
+    s->reply = NULL;
+    script_check_time(s);
 }
 
 void script_count_steps(script *s, size_t steps) {
@@ -252,37 +263,13 @@ void script_count_steps(script *s, size_t steps) {
 
 void script_check_time(script *s) {
     s->steps = 0;
-    hook(s->L, NULL);
+    if (now_ns(CLOCK_MONOTONIC) >= s->until_ns) script_leave(s, SCRIPT_RESTS);
 }
 
 static int panic(lua_State *L) {
     (void)L;
     fputs("a script's error was not caught\n", stderr);
     abort();
-}
-
-// A name that no global has.
-static int missing_global(lua_State *L) {
-    lua_settop(L, 2);
-    const char *name = lua_tostring(L, 2);
-    return luaL_error(
-        L, "Script attempted to access nonexistent global variable '%s'", name ? name : "?");
-}
-
-// Makes the table on the top of the stack readonly, with all tables that can be reached from it.
-static void protect(lua_State *L) {
-    if (lua_isreadonly(L, -1)) return;
-    lua_setreadonly(L, -1, 1);
-    luaL_checkstack(L, 4, "too many tables");
-    lua_pushnil(L);
-    while (lua_next(L, -2)) {
-        if (lua_istable(L, -1)) protect(L);
-        lua_pop(L, 1);
-    }
-    if (lua_getmetatable(L, -1)) {
-        protect(L);
-        lua_pop(L, 1);
-    }
 }
 
 static void open_library(lua_State *L, lua_CFunction open, const char *name) {
@@ -301,25 +288,16 @@ static int prepare(lua_State *L) {
     open_cmsgpack(L);
     open_struct(L);
     open_bit(L);
-    lua_settop(L, 0);
-    lua_newtable(L);
-    lua_pushcfunction(L, missing_global);
-    lua_setfield(L, -2, "__index");
-    lua_pushvalue(L, LUA_GLOBALSINDEX);
-    lua_insert(L, -2);
-    lua_setmetatable(L, -2);
-    protect(L);
-    // All strings have one metatable.
-    lua_pushliteral(L, "");
-    if (lua_getmetatable(L, -1)) protect(L);
+    close_sandbox(L);
     return 0;
 }
 
-script *script_new(size_t bytes_max) {
-    script *s = calloc(1, sizeof *s);
+// An interpreter without libraries.
+static script *make_script(size_t bytes_max) {
+    // First the timer: a context keeps the signal mask that it was made with.
+    script *s = timer_prepare() ? calloc(1, sizeof *s) : NULL;
     if (!s) return NULL;
     s->used_max = bytes_max;
-    s->random = 0x9E3779B97F4A7C15u;
     s->stack = mmap(
         NULL, GUARD_BYTES + STACK_BYTES, PROT_READ | PROT_WRITE,
         MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
@@ -330,6 +308,13 @@ script *script_new(size_t bytes_max) {
         return NULL;
     }
     lua_atpanic(s->L, panic);
+    return s;
+}
+
+script *script_new(size_t bytes_max) {
+    script *s = make_script(bytes_max);
+    if (!s) return NULL;
+    seed_random(s, now_ns(CLOCK_REALTIME));
     if (lua_cpcall(s->L, prepare, NULL) != 0) {
         script_free(s);
         return NULL;
@@ -429,7 +414,7 @@ static int describe(lua_State *L) {
     int level = 1;
     if (!lua_getstack(L, level, &at) || !lua_getinfo(L, "Sl", &at)) return 1;
     if (*at.what == 'C' && (!lua_getstack(L, ++level, &at) || !lua_getinfo(L, "Sl", &at))) return 1;
-    if (lua_isreadonly(L, 1)) return 1;
+    if (is_readonly(L, 1)) return 1;
     lua_pushstring(L, "source");
     lua_pushstring(L, at.source);
     lua_rawset(L, 1);
@@ -483,24 +468,28 @@ static int load(lua_State *L, const char *text, size_t count, const char *name) 
     if (count > 1 && text[0] == '#' && text[1] == '!') {
         while (count && *text != '\n') text++, count--;
     }
-    return luaL_loadbuffer(L, text ? text : "", text ? count : 0, name);
+    return load_text(L, text ? text : "", text ? count : 0, name);
 }
 
 int script_compiles(const void *text, size_t count, char why[256]) {
-    script state = {.used_max = 64 << 20};
-    lua_State *L = lua_newstate(allocate, &state);
-    if (!L) {
+    script *s = make_script(64 << 20);
+    if (!s) {
         snprintf(why, 256, "not enough memory");
         return 0;
     }
-    lua_atpanic(L, panic);
-    int status = load(L, text, count, "@user_script");
-    if (status != 0) {
-        const char *text = lua_tostring(L, -1);
-        snprintf(why, 256, "%s", text ? text : "not enough memory");
+    s->only_compiles = 1;
+    script_source(s, text, count);
+    uint64_t end_ns = now_ns(CLOCK_THREAD_CPUTIME_ID) + COMPILE_MS_MAX * 1000000ull;
+    // This interpreter has no hook, so it rests only when the timer fires.
+    while (script_run(s, 0) == SCRIPT_RESTS && now_ns(CLOCK_THREAD_CPUTIME_ID) < end_ns) {}
+    int compiles = s->state == SCRIPT_ENDED && lua_isfunction(s->L, -1);
+    if (s->state != SCRIPT_ENDED) {
+        snprintf(why, 256, "the text takes more than %d ms to compile", COMPILE_MS_MAX);
+    } else if (!compiles) {
+        snprintf(why, 256, "%s", lua_tostring(s->L, -1));
     }
-    lua_close(L);
-    return status == 0;
+    script_free(s);
+    return compiles;
 }
 
 // Writes an error that a text caused before anything ran.
@@ -588,15 +577,12 @@ static int run(lua_State *L) {
         if (!push_function(L, s)) return 0;
         arguments = 2;
     } else {
-        // An earlier run may have given the function other globals.
-        lua_pushvalue(L, LUA_GLOBALSINDEX);
-        lua_setfenv(L, -2);
-        lua_setreadonly(L, LUA_GLOBALSINDEX, 0);
+        push_real_globals(L);
         push_array(L, s, 1);
-        lua_setfield(L, LUA_GLOBALSINDEX, "KEYS");
+        lua_setfield(L, -2, "KEYS");
         push_array(L, s, 0);
-        lua_setfield(L, LUA_GLOBALSINDEX, "ARGV");
-        lua_setreadonly(L, LUA_GLOBALSINDEX, 1);
+        lua_setfield(L, -2, "ARGV");
+        lua_pop(L, 1);
     }
     bytes_clear(&s->arguments);
     lua_pushcfunction(L, describe);
@@ -611,6 +597,11 @@ static int run(lua_State *L) {
 }
 
 static void work(script *s) {
+    timer_release();
+    if (s->only_compiles) {
+        load(s->L, s->source, s->source_count, "@user_script");
+        script_leave(s, SCRIPT_ENDED);
+    }
     for (;;) {
         lua_settop(s->L, 0);
         if (lua_cpcall(s->L, run, NULL) != 0) {
@@ -627,7 +618,11 @@ static void work(script *s) {
 
 int script_run(script *s, uint64_t until_ns) {
     s->until_ns = until_ns;
+    timer_hold();
+    timer_watch(s);
     go_in(s);
+    timer_watch(NULL);
+    timer_release();
     return s->state;
 }
 
@@ -648,7 +643,8 @@ const void *script_text(const script *s, size_t *count) {
 }
 
 const char *script_log(script *s, int *level) {
-    if (s->log.count == 0) return NULL;
+    // The timer may have interrupted `redis.log`.
+    if (s->log.count == 0 || s->state == SCRIPT_RESTS) return NULL;
     s->log.count = 0;
     *level = s->log_level;
     return s->log.at;

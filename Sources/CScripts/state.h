@@ -3,9 +3,28 @@
 // What the files of this module share.
 
 #include "include/CScripts.h"
-#include "lauxlib.h"
-#include "lua.h"
-#include "lualib.h"
+
+#include <lua5.1/lauxlib.h>
+#include <lua5.1/lua.h>
+#include <lua5.1/lualib.h>
+#include <stdatomic.h>
+
+#if defined(__has_feature)
+#if __has_feature(address_sanitizer)
+#define ADDRESS_SANITIZER 1
+#endif
+#if __has_feature(thread_sanitizer)
+#define THREAD_SANITIZER 1
+#endif
+#endif
+
+// Lua nests 200 calls of C functions, each with a buffer of 8 KiB: nested `gsub` takes a little over 2 MiB.
+// Pages that are not used cost nothing.
+#ifdef ADDRESS_SANITIZER
+enum { STACK_BYTES = 16 << 20, GUARD_BYTES = 1 << 16 };
+#else
+enum { STACK_BYTES = 4 << 20, GUARD_BYTES = 1 << 16 };
+#endif
 
 struct bytes {
     char *at;
@@ -32,7 +51,38 @@ int number_text(double number, char text[64]);
 // Writes what "%lld" would. snprintf takes a thousand instructions for that.
 int integer_text(long long number, char text[21]);
 
+// Gives this thread its timer. 0: it has none, although the system has timers.
+int timer_prepare(void);
+// Names the script that this thread runs now; NULL: none.
+void timer_watch(script *s);
+
+// A signal's handler can read such a variable without allocating.
+#define INITIAL_EXEC __attribute__((tls_model("initial-exec")))
+extern _Thread_local volatile int timer_holds INITIAL_EXEC;
+
+// The timer does not interrupt a script between these two. Use them around each change to what `script_free`
+// reads, and around a switch of stacks.
+static inline void timer_hold(void) {
+    timer_holds++;
+    atomic_signal_fence(memory_order_seq_cst);
+}
+
+static inline void timer_release(void) {
+    atomic_signal_fence(memory_order_seq_cst);
+    timer_holds--;
+}
+
+// Call it once all libraries are open. It removes what scripts must not have, and makes the rest readonly.
+void close_sandbox(lua_State *L);
+// `at` is a positive index.
+int is_readonly(lua_State *L, int at);
+// Pushes the table of globals that can be written. It must not reach a script.
+void push_real_globals(lua_State *L);
+// Like luaL_loadbuffer, but refuses bytecode. Nothing else may call Lua's loader.
+int load_text(lua_State *L, const char *text, size_t count, const char *name);
+
 void open_redis(lua_State *L);
+void seed_random(script *s, uint64_t seed);
 // Pushes the value of a reply in RESP.
 void push_reply(lua_State *L, const char *bytes, size_t count);
 // Adds the value on the top of the stack to the text for the client, and takes it off the stack.
@@ -75,7 +125,8 @@ struct script {
 
     // The command, or the text for the client.
     struct bytes out;
-    const char *reply;
+    // Set only until the reply is a value of Lua. The timer does not interrupt the script meanwhile.
+    const char *volatile reply;
     size_t reply_count;
     int asks;
     // Where cjson and cmsgpack put a text together.
@@ -89,7 +140,10 @@ struct script {
     // The text is a library, and `function` the one that is called.
     int is_library, is_registering;
     struct bytes function;
+    // The run only compiles the text, and leaves the function or the mistake on Lua's stack.
+    int only_compiles;
     struct bytes log;
     int log_level;
-    uint64_t random;
+    // The state of math.random, for erand48.
+    unsigned short random[3];
 };

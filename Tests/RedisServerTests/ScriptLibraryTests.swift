@@ -66,6 +66,26 @@ import Wire
         ("return {cmsgpack.unpack_limit(cmsgpack.pack(7, 8, 9), 2)}", "[2 7 8]"),
         ("return {cmsgpack.unpack_one(cmsgpack.pack(7), 0)}", "[-1 7]"),
         ("return cmsgpack.unpack('\\146\\1')", "-ERR user_script:1: Missing bytes in input."),
+        // Functions of Lua that we replace.
+        ("return {('a.b.'):find('.', -2, true)}", "[4 4]"),
+        ("return {('abc'):find('', 9)}", "[4 3]"),
+        ("return {unpack({1, 2, 3}, 2)}", "[2 3]"),
+        (
+            "local t = {'return ', 4, 2} return load(function() return table.remove(t, 1) end)()",
+            "42"
+        ),
+        (
+            "local t = {} for i = 1, 999 do t[math.random(-1, 1) + 3] = 1 end return {t[1] or 0, t[2], t[3], t[4], t[5]}",
+            "[0 1 1 1]"
+        ),
+        (
+            "math.randomseed(7) local a = math.random() math.randomseed(7) return a == math.random() and a ~= math.random()",
+            "1"
+        ),
+        (
+            "return math.random(0)",
+            "-ERR user_script:1: bad argument #1 to 'random' (interval is empty)"
+        ),
         // struct.
         ("return {struct.unpack('>I2', struct.pack('>I2', 258))}", "[258 3]"),
         (

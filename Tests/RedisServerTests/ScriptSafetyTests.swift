@@ -6,7 +6,16 @@ import Wire
 @Suite("Hostile scripts") struct ScriptSafetyTests {
     /// A script, and the reply or how it begins.
     static let attempts: [(script: String, reply: String)] = [
-        // CVE-2025-49844: the name of a chunk is collected while a reader function feeds the parser.
+        // CVE-2025-49844: the library's parser calls this reader a second time, and the collector
+        // then frees the chunk's name.
+        (
+            """
+            local calls = 0
+            local f = load(function() calls = calls + 1 collectgarbage() end)
+            collectgarbage()
+            return {calls, type(f)}
+            """, "[1 function]"
+        ),
         (
             """
             local pieces = 0
@@ -37,6 +46,32 @@ import Wire
         ("rawset(redis, 'call', 1)", "-ERR Attempt to modify a readonly table"),
         ("setmetatable(_G, nil)", "-ERR Attempt to modify a readonly table"),
         ("table.insert(cjson, 1)", "-ERR Attempt to modify a readonly table"),
+        ("error(redis)", "-ERR"),
+        ("return rawget(redis, 'source') == nil", "1"),
+        // Walks to every table that a script can reach, and tries each way to write to it.
+        (
+            """
+            local seen, count = {[KEYS] = true, [ARGV] = true}, 0
+            local function walk(t)
+                if type(t) ~= 'table' or seen[t] then return end
+                seen[t], count = true, count + 1
+                local function assign(t, k, v) t[k] = v end
+                for _, try in ipairs({
+                    {assign, t, 'new', 1}, {assign, t, next(t) or 1, 1}, {rawset, t, 'new', 1},
+                    {setmetatable, t, {}}, {table.insert, t, 1}, {table.remove, t}, {table.sort, t},
+                }) do
+                    local _, why = pcall(unpack(try))
+                    assert(tostring(why):find('readonly table'), 'a table can be written')
+                end
+                for k, v in pairs(t) do walk(v) walk(t[k]) walk(rawget(t, k)) end
+                walk(getmetatable(t))
+                walk((select(2, pairs(t))))
+            end
+            walk(_G)
+            walk(getmetatable(''))
+            return {count}
+            """, "[13]"
+        ),
         // CVE-2025-46819: long brackets.
         ("return loadstring('return [' .. ('='):rep(100000) .. '[a')  == nil", "1"),
         ("return loadstring('return [==[a]=]==]')()", "a]="),
@@ -53,6 +88,7 @@ import Wire
         ),
         // No bytecode, in or out.
         ("return loadstring('\\27LuaQ') == nil", "1"),
+        ("\u{1B}LuaQ", "-ERR Error compiling script (new function): bytecode is not accepted"),
         ("return string.dump == nil", "1"),
         (
             "local n = 0 return load(function() n = n + 1 return n == 1 and '\\27Lua' or nil end) == nil",
@@ -85,6 +121,19 @@ import Wire
             "-ERR user_script:1: pattern too complex"
         ),
         (
+            """
+            for _, name in ipairs({'match', 'gmatch', 'gfind', 'gsub'}) do
+                local _, why = pcall(string[name], 'a', ('a?'):rep(1001), '')
+                assert(why == 'pattern too complex', name)
+            end
+            return #('a'):rep(1000):match(('a?'):rep(1000))
+            """, "1000"
+        ),
+        (
+            "local function f() return (('a'):gsub('a', f)) end return {pcall(f)}",
+            "[nil C stack overflow]"
+        ),
+        (
             "local t = {} for i = 1, 5000 do t = {t} end return cjson.encode(t)",
             "-ERR user_script:1: Cannot serialise, excessive nesting"
         ),
@@ -104,16 +153,14 @@ import Wire
         ),
         // A question that has failed must not turn later commands into questions.
         ("redis.call('set', 'k', 'written') return redis.call('get', 'k')", "written"),
-        ("return loadstring('local a return ' .. ('a and '):rep(9999) .. 'a') == nil", "1"),
+        ("return loadstring('local a return ' .. ('a and '):rep(9999) .. 'a') ~= nil", "1"),
         // A number of parameters that are never given.
         (
             "local f = loadstring('local ' .. ('a,'):rep(190) .. 'b = ... return b') return f(1)",
             "nil"
         ),
         // What one script changes, the next does not see.
-        ("setfenv(1, {}) return 1", "1"),
-        ("setfenv(1, {}) return 1", "1"),
-        ("setfenv(0, {}) return 1", "-ERR"),
+        ("return rawget(_G, 'setfenv') == nil and rawget(_G, 'getfenv') == nil", "1"),
         ("cjson.encode_max_depth(1) return 1", "1"),
         ("return cjson.encode({{{}}})", "[[{}]]"),
         ("collectgarbage('stop') return 1", "1"),
@@ -128,5 +175,47 @@ import Wire
             #expect(try redis.ask("EVAL", "return string.upper('fine')", "0") == "FINE")
         }
         #expect(server.answers)
+    }
+
+    /// ThreadSanitizer delays signals, so the timer interrupts nothing under it.
+    @Test(
+        .disabled(if: Server.binary.contains("sanitize-thread")),
+        arguments: [
+            "return (('('):rep(3000000)):find('%b()')",
+            "return ('a'):rep(40):match(('a*'):rep(40) .. 'b')",
+            "return ('x'):rep(2e7):find('(.*)%1y')",
+            "local s, t = ('x'):rep(2^23), {} for i = 1, 1e5 do t[i] = s end table.sort(t)",
+            "loadstring(('do local a a = ' .. ('a and '):rep(60000) .. 'a end '):rep(50))",
+        ])
+    func `SCRIPT KILL ends a script that stays in one call of the library`(_ script: String) throws
+    {
+        let server = try Server.start()
+        let (caller, admin) = (try RESPCaller(server), try RESPCaller(server))
+        let before = server.figures.ticks
+        try caller.say("EVAL", script, "0")
+        // Half a second of processor time takes the script past its preparations.
+        #expect(becomes(withinMs: 60_000, everyMs: 5) { server.figures.ticks > before + 50 })
+        #expect(try admin.ask("SCRIPT", "KILL") == "OK")
+        #expect(RESPCaller.text(try caller.hear()).contains("killed by user"))
+        #expect(try caller.ask("EVAL", "return 1", "0") == "1")
+    }
+
+    @Test(.disabled(if: Server.binary.contains("sanitize-thread")))
+    func `SCRIPT LOAD refuses a text that takes long to compile`() throws {
+        let server = try Server.start()
+        let text = "local a return " + String(repeating: "a and ", count: 60_000) + "a"
+        #expect(try RESPCaller(server).ask("SCRIPT", "LOAD", text).hasSuffix("200 ms to compile"))
+        #expect(server.answers)
+    }
+
+    @Test func `without a timer the node warns, and only the admin runs scripts`() throws {
+        let server = try Server.start(
+            ["--scripts", "everyone"],
+            environment: ["LEASH_NO_TIMERS=1", "ADMIN_PASSWORD=open sesame"])
+        #expect(server.log.contains("only the admin may run scripts"))
+        let redis = try RESPCaller(server)
+        #expect(try redis.ask("EVAL", "return 1", "0").hasPrefix("-NOPERM"))
+        #expect(try redis.ask("AUTH", "open sesame") == "OK")
+        #expect(try redis.ask("EVAL", "return 1", "0") == "1")
     }
 }

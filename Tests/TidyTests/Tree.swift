@@ -6,8 +6,8 @@ struct Tree {
     static let root = URL(fileURLWithPath: #filePath).deletingLastPathComponent()
         .deletingLastPathComponent().deletingLastPathComponent()
 
-    /// What is built or kept by tools, and never checked in; and Lua, which is others' code.
-    private static let skipped: Set<String> = [".build", ".git", ".swiftpm", "data", "CLua"]
+    /// What is built or kept by tools, and never checked in.
+    private static let skipped: Set<String> = [".build", ".git", ".swiftpm", "data"]
 
     /// Every file below a folder, by its path from the top. A folder that is absent has none.
     static func files(below folder: String = "", endingIn ends: [String] = [""]) -> [String] {

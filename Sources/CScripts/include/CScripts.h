@@ -20,7 +20,12 @@ enum script_state {
     SCRIPT_ENDED = 3,
 };
 
-// NULL: no memory. A script may use `bytes_max` bytes, with everything it has compiled.
+// 0, or the errno with which the system refuses the timer that interrupts scripts. Without that timer a script
+// can stay in one function of the library for ever.
+int script_timer_refusal(void);
+
+// NULL: no memory. A script may use `bytes_max` bytes, with everything it has compiled. It runs only on the
+// thread that made it.
 script *script_new(size_t bytes_max);
 void script_free(script *s);
 // The memory that is in use, the stack not counted.
@@ -32,7 +37,7 @@ void script_begin(script *s, const char *name, int version);
 // The text is a library: this function of it is called, with KEYS and ARGV as its arguments. An empty name calls
 // none, and the reply lists the functions: name, description, flags.
 void script_function(script *s, const void *name, size_t count);
-// The text has to be there until the first `script_run` returns.
+// The text has to be there until the run ends.
 void script_source(script *s, const void *text, size_t count);
 // Adds an element of KEYS or ARGV.
 void script_add(script *s, int is_key, const void *bytes, size_t count);
@@ -54,7 +59,7 @@ const void *script_text(const script *s, size_t *count);
 // What redis.log was given, since the last look; NULL: nothing.
 const char *script_log(script *s, int *level);
 
-// Whether a text can be compiled; else `why` says what is wrong.
+// Whether a text can be compiled, and in a short time; else `why` says what is wrong.
 int script_compiles(const void *text, size_t count, char why[256]);
 
 // The 40 digits of the SHA-1 of some bytes, and a final zero.

@@ -46,7 +46,8 @@ final class LiveOptions: Sendable {
     }
 
     private func enforce(_ configuration: Configuration, _ registry: TableRegistry) {
-        areScriptsOpen.store(configuration.scripts == .everyone, ordering: .relaxed)
+        let isOpen = configuration.scripts == .everyone && ScriptMachine.timerRefusal == nil
+        areScriptsOpen.store(isOpen, ordering: .relaxed)
         registry.inherit(Self.inheritedRules(configuration))
     }
 

@@ -100,6 +100,9 @@ public enum Node {
             ("dir", directory.path))
         logIO(choice, log)
         warnOfNetworkSettings(configuration, listener.address, log)
+        if let refusal = ScriptMachine.timerRefusal {
+            log.warn("only the admin may run scripts", ("why", "\(refusal)"))
+        }
 
         let registry = TableRegistry(seed: keyspace.seed)
         let options = unsafe state.pointee.options

@@ -1,7 +1,7 @@
 import Glibc
 
 /// The signals that end a node, and SIGHUP, which renews its certificate. They are blocked in every thread, and only the main thread waits
-/// for them. So no signal handler ever interrupts other code.
+/// for them. So they never interrupt other code.
 struct Signals {
     /// Call before any thread starts: threads inherit the mask.
     static func block() -> Signals {

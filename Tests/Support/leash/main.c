@@ -3,6 +3,8 @@
 //
 //   leash [--refuse-uring ERRNO] [--soft-files N] PROGRAM [ARGUMENT…]
 //
+// With LEASH_NO_TIMERS in the environment, timer_create fails in the program.
+//
 // The parent-death signal belongs to the thread that spawned us, so that thread has to live as
 // long as the tests do; TestClient keeps one for this.
 
@@ -54,6 +56,10 @@ int main(int argc, char **argv) {
     if (prctl(PR_SET_PDEATHSIG, SIGKILL) != 0) die("prctl");
     // Descriptor counts are compared, so nothing of the test runner's may leak into a child.
     if (syscall(SYS_close_range, 3U, ~0U, 0U) != 0) die("close_range");
+    // Each timer takes one pending signal.
+    if (getenv("LEASH_NO_TIMERS") && setrlimit(RLIMIT_SIGPENDING, &(struct rlimit){0, 0}) != 0) {
+        die("setrlimit");
+    }
     while (next + 1 < argc && argv[next][0] == '-') {
         long value = strtol(argv[next + 1], NULL, 10);
         if (strcmp(argv[next], "--refuse-uring") == 0) {

@@ -22,7 +22,7 @@ struct ScriptKeys {
     /// The search takes quadratic time at worst, so a longer script counts as undeclared.
     private static let tokensMax = 2048
     /// Names through which a script could reach `redis` without this analysis noticing.
-    private static let hidden: Set<String> = ["_G", "getfenv", "setfenv", "load", "loadstring"]
+    private static let hidden: Set<String> = ["_G", "load", "loadstring"]
     /// Commands without keys that touch no record.
     private static let harmless: Set<RESPCommand> = [.publish, .ping, .echo, .time]
     /// Commands that touch more than the keys that they name first.

@@ -11,6 +11,16 @@ import Wire
     /// An interpreter that has grown beyond this is not kept for the next script.
     private static let keptBytesMax = 4 << 20
 
+    /// Why the system refuses the timer that interrupts scripts; nil: it does not. Without the
+    /// timer a script can hold its shard for ever, so only the admin may run scripts.
+    static var timerRefusal: SystemError? {
+        let code = script_timer_refusal()
+        guard code != 0 else { return nil }
+        return SystemError(
+            "timer_create", code,
+            hint: "allow timer_create and timer_settime in the seccomp profile, or raise ulimit -i")
+    }
+
     let owner: Principal
     /// The value of `Scripts.forgotten` when this interpreter was created.
     let forgotten: Int
