@@ -4,6 +4,7 @@
 
 #include <ctype.h>
 #include <math.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -259,15 +260,13 @@ static int bit_rol(lua_State *L) { return push_bits(L, turned(bits(L, 1), bits(L
 static int bit_ror(lua_State *L) { return push_bits(L, turned(bits(L, 1), 32 - (bits(L, 2) & 31))); }
 static int bit_bswap(lua_State *L) { return push_bits(L, __builtin_bswap32(bits(L, 1))); }
 
+// The last digits of a number in hexadecimal, eight at most. A negative count asks for capitals.
 static int bit_tohex(lua_State *L) {
     uint32_t value = bits(L, 1);
-    // The least number has no positive counterpart: more digits than eight are eight (CVE-2024-31449).
-    int32_t wanted = lua_isnoneornil(L, 2) ? 8 : (int32_t)bits(L, 2);
-    const char *all = wanted < 0 ? "0123456789ABCDEF" : "0123456789abcdef";
-    int count = wanted < -8 || wanted > 8 ? 8 : wanted < 0 ? -wanted : wanted;
-    char text[8];
-    for (int i = count; i-- > 0; value >>= 4) text[i] = all[value & 15];
-    lua_pushlstring(L, text, (size_t)count);
+    int64_t wanted = lua_isnone(L, 2) ? 8 : (int32_t)bits(L, 2);
+    char all[9];
+    snprintf(all, sizeof all, wanted < 0 ? "%08X" : "%08x", value);
+    lua_pushstring(L, llabs(wanted) < 8 ? all + 8 - llabs(wanted) : all);
     return 1;
 }
 

@@ -67,27 +67,28 @@ static void add_number(lua_State *L, script *s, int at) {
     add(L, s, text, (size_t)snprintf(text, sizeof text, "%.*g", s->json.precision, number));
 }
 
+// Whether every key of the table on the top of the stack is 1, 2, 3 or a later index.
+static int has_only_indexes(lua_State *L, double *highest, double *count) {
+    for (lua_pushnil(L); lua_next(L, -2); lua_pop(L, 1)) {
+        double key = lua_type(L, -2) == LUA_TNUMBER ? lua_tonumber(L, -2) : 0;
+        if (key < 1 || key != trunc(key)) {
+            lua_pop(L, 2);
+            return 0;
+        }
+        *highest = key > *highest ? key : *highest;
+        ++*count;
+    }
+    return 1;
+}
+
 // The length of the array on the top of the stack; -1: it is an object.
 static int array_length(lua_State *L, script *s) {
-    double most = 0;
-    int count = 0;
-    lua_pushnil(L);
-    while (lua_next(L, -2)) {
-        lua_pop(L, 1);
-        double key = lua_type(L, -1) == LUA_TNUMBER ? lua_tonumber(L, -1) : 0;
-        if (!(key >= 1 && key <= 2147483647.0 && floor(key) == key)) {
-            lua_pop(L, 1);
-            return -1;
-        }
-        if (key > most) most = key;
-        count++;
-    }
-    if (s->json.sparse_ratio > 0 && most > (double)count * s->json.sparse_ratio
-        && most > s->json.sparse_safe) {
-        if (!s->json.sparse_converts) refuse(L, -1, "excessively sparse array");
-        return -1;
-    }
-    return (int)most;
+    double highest = 0, count = 0;
+    if (!has_only_indexes(L, &highest, &count)) return -1;
+    double allowed = s->json.sparse_ratio > 0 ? count * s->json.sparse_ratio : INT32_MAX;
+    if (highest < INT32_MAX && (highest <= allowed || highest <= s->json.sparse_safe)) return (int)highest;
+    if (!s->json.sparse_converts) refuse(L, -1, "excessively sparse array");
+    return -1;
 }
 
 static void add_value(lua_State *L, script *s, int depth) {
