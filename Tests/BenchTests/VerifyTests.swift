@@ -7,20 +7,36 @@ import Testing
         try #require(Promise.table.first { $0.name == name })
     }
 
+    private func holds(
+        _ name: String, _ measured: Double?, isWhole: Bool = true, judgesFigures: Bool = true
+    ) throws -> Bool {
+        let line = Verdicts.Line(
+            promise: try promise(name), measured: measured, remark: "", isWhole: isWhole)
+        return Verdicts(lines: [line], judgesFigures: judgesFigures).hold
+    }
+
     @Test(arguments: Promise.table.indices)
     func `ours are harder than those of what is replaced`(_ index: Int) {
         let promise = Promise.table[index]
         if let promised = promise.promised { #expect(promise.ours < promised) }
     }
 
-    @Test func `a promise is kept by what was measured whole, up to the figure itself`() throws {
-        let get = try promise("get")
-        func holds(_ measured: Double?, isWhole: Bool = true) -> Bool {
-            Verdicts.Line(promise: get, measured: measured, remark: "", isWhole: isWhole).holds
-        }
-        #expect(holds(0.99) && holds(1) && !holds(1.01))
-        // What could not be measured, or only by leaving something out, is not kept.
-        #expect(!holds(nil) && !holds(0.5, isWhole: false))
+    @Test func `the promised figure decides, and our own aim does not`() throws {
+        #expect(try holds("get", 20))
+        #expect(try !holds("get", 20.01))
+        #expect(try holds("push", 4.99))
+        #expect(try !holds("push", 5.01))
+        #expect(try holds("broadcast", 900))
+    }
+
+    @Test func `a smoke run passes however slow it is`() throws {
+        #expect(try holds("get", 900, judgesFigures: false))
+    }
+
+    @Test(arguments: [true, false])
+    func `a run that lost something or measured nothing fails`(_ judgesFigures: Bool) throws {
+        #expect(try !holds("broadcast", nil, judgesFigures: judgesFigures))
+        #expect(try !holds("get", 0.5, isWhole: false, judgesFigures: judgesFigures))
     }
 
     @Test func `one promise that is not kept decides, and the table and JSON say which`() throws {
@@ -33,12 +49,12 @@ import Testing
         ]
         #expect(verdicts.hold)
         verdicts.lines.append(
-            Verdicts.Line(promise: get, measured: 1.5, remark: "why", isWhole: true))
+            Verdicts.Line(promise: get, measured: 25, remark: "why", isWhole: true))
         #expect(!verdicts.hold)
         let lines = verdicts.table.split(separator: "\n")
         #expect(lines.contains { $0.hasPrefix("memory ") && $0.hasSuffix("54.9 MB  PASS") })
-        #expect(lines.contains { $0.hasPrefix("get ") && $0.hasSuffix("1.50 ms  FAIL  why") })
-        #expect(lines.last == "1 PASS, 1 FAIL")
+        #expect(lines.contains { $0.hasPrefix("get ") && $0.hasSuffix("25 ms  FAIL  why") })
+        #expect(lines.last == "1 passed, 1 failed")
         #expect(verdicts.json["holds"] == .bool(false))
         let json = try #require(JSONValue.parse(Array(verdicts.json.text.utf8)))
         guard case .array(let all)? = json["lines"] else {

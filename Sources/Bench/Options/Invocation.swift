@@ -99,7 +99,9 @@ enum Invocation {
             if !given.contains("keys") { settings.keys = 1 }
         case .resp:
             if settings.path != nil { throw UsageError("resp: takes HOST:PORT without a path") }
-        case .get, .put, .mixed, .verify: break
+        case .verify:
+            if settings.isSmoke, !given.contains("duration") { settings.durationMs = 500 }
+        case .get, .put, .mixed: break
         }
         if settings.stopped > settings.listeners || settings.writers > settings.connections {
             throw UsageError(

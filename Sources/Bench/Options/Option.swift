@@ -316,6 +316,11 @@ struct Option: Sendable {
             let names = Promise.table.map(\.name)
             return !settings.only.isEmpty && settings.only.allSatisfy(names.contains)
         },
+        flag(
+            "smoke", .verify,
+            "A few seconds with a small workload. Fails for errors and lost events, never for a "
+                + "figure."
+        ) { $0.isSmoke = true },
     ]
 
     private static let print: [Option] = [

@@ -64,6 +64,7 @@ struct Settings: Sendable {
     var needletail: String?
     var launcher: String?
     var only: [String] = []
+    var isSmoke = false
 
     // Output.
     var isJSON = false

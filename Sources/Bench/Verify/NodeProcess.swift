@@ -35,6 +35,8 @@ struct NodeProcess {
         command =
             (launcher.map { [$0] } ?? []) + [
                 needletail, host, "--dir", directory + "/data", "--log-level", "warn",
+                // ADMIN_PASSWORD closes sign-up, and the workload writes as an ordinary user.
+                "--signup", "open",
             ]
         var inherited: [String] = []
         var place = unsafe environ

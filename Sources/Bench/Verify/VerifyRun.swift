@@ -8,10 +8,14 @@ struct VerifyRun {
 
     /// Bytes of a value of some fifty words.
     private static let valueBytes = 348
-    private static let listeners = 5_000
     private static let insertsPerSecond = 300.0
     private static let restarts = 3
     private static let snapshotNsMax: UInt64 = 120_000_000_000
+    /// A smoke run must hold on a busy machine, so it waits this long for replies and events.
+    private static let smokePatienceMs = 30_000
+
+    private var records: Int { settings.isSmoke ? 1_000 : Promise.records }
+    private var listeners: Int { settings.isSmoke ? 50 : 5_000 }
 
     func verdicts() throws(RunError) -> Verdicts {
         let directory = try makeDirectory()
@@ -22,18 +26,21 @@ struct VerifyRun {
             adminSecret: secret)
         defer { node.stop() }
         var verdicts = Verdicts()
-        verdicts.conditions = [
-            "\(Promise.records) records of \(Self.valueBytes) B of words", "node \(node.host)",
-        ]
+        verdicts.conditions = ["\(records) records of 50 words (\(Self.valueBytes) bytes)"]
+        if settings.isSmoke {
+            verdicts.judgesFigures = false
+            verdicts.conditions += ["\(listeners) listeners", "smoke run: figures are not judged"]
+        }
         printProgress("starting the node")
         _ = try node.start()
         let token = try SignIn.token(
             user: "verify", secret: secret, peer: node.peer, host: node.host)
-        printProgress("loading \(Promise.records) records")
+        printProgress("loading \(records) records")
         try load(node, token)
-        for promise in Promise.table where isWanted(promise) {
+        let promises = Promise.table.filter(isWanted)
+        for (place, promise) in promises.enumerated() {
             guard !Interrupt.hasCome else { throw RunError("interrupted") }
-            printProgress(promise.name)
+            printProgress("\(place + 1) of \(promises.count): \(promise.says)")
             do throws(RunError) {
                 verdicts.lines.append(try measure(promise, &node, token: token, secret: secret))
             } catch {
@@ -92,16 +99,16 @@ struct VerifyRun {
 
     private func load(_ node: NodeProcess, _ token: String) throws(RunError) {
         var words = words(node, .put, token)
-        words.requests = Promise.records
+        words.requests = records
         words.warmupMs = 0
         words.distribution = .sequential
         words.connections = 32
         words.pipeline = 16
         words.timeoutMs = 30_000
         let report = try run(words)
-        guard report.figure("replies_2xx") == Double(Promise.records) else {
+        guard report.figure("replies_2xx") == Double(records) else {
             throw RunError(
-                "of \(Promise.records) writes \(Int(report.figure("replies_2xx") ?? 0)) were "
+                "of \(records) writes \(Int(report.figure("replies_2xx") ?? 0)) were "
                     + "accepted")
         }
     }
@@ -115,14 +122,19 @@ struct VerifyRun {
         words.port = node.port
         words.headers = ["Authorization: Bearer \(token)"]
         words.table = "verify"
-        words.keys = Promise.records
+        words.keys = records
         words.size = Self.valueBytes
         words.isWords = true
         words.cpus = settings.cpus
         words.driver = settings.driver
         words.durationMs = settings.durationMs
-        words.isQuiet = true
+        words.isQuiet = settings.isQuiet
         words.pid = Int(node.pid)
+        if settings.isSmoke {
+            words.warmupMs = 0
+            words.timeoutMs = Self.smokePatienceMs
+            words.drainMs = Self.smokePatienceMs
+        }
         return words
     }
 
@@ -144,7 +156,7 @@ struct VerifyRun {
         case "restart": return try restart(promise, &node)
         case "get": return try get(promise, node, token)
         case "push-one": return try push(promise, node, token, listeners: 1)
-        case "push": return try push(promise, node, token, listeners: Self.listeners)
+        case "push": return try push(promise, node, token, listeners: listeners)
         default: return try broadcast(promise, node, token)
         }
     }
@@ -191,8 +203,8 @@ struct VerifyRun {
         let keys = try keys(node)
         return Verdicts.Line(
             promise: promise, measured: times[times.count / 2],
-            remark: keys >= Promise.records ? "" : "\(keys) records were left",
-            isWhole: keys >= Promise.records)
+            remark: keys >= records ? "" : "\(keys) records were left",
+            isWhole: keys >= records)
     }
 
     private func keys(_ node: NodeProcess) throws(RunError) -> Int {
@@ -238,20 +250,23 @@ struct VerifyRun {
     ) throws(RunError) -> Verdicts.Line {
         var words = words(node, .push, token)
         words.table = "verify-broadcast"
-        words.rate = 1
+        words.rate = settings.isSmoke ? 20 : 1
         words.arrivals = .even
-        words.listeners = Self.listeners
+        words.listeners = listeners
         words.keys = 1
         words.connections = 1
-        words.drainMs = 5_000
+        words.drainMs = max(words.drainMs, 5_000)
         let report = try run(words)
         return line(
             promise, report, report.latency("by the kernel, last")?["p50"],
-            faults(report, listeners: Self.listeners))
+            faults(report, listeners: listeners))
     }
 
     private func faults(_ report: Report, listeners: Int) -> String? {
         var words: [String] = []
+        let failed =
+            (report.figure("publish_requests") ?? 0) - (report.figure("publish_replies_2xx") ?? 0)
+        if failed > 0 { words.append("\(Int(failed)) writes were not accepted") }
         for name in ["missed", "duplicates", "out_of_order", "behind_at_end"] {
             if let count = report.figure(name), count > 0 { words.append("\(Int(count)) \(name)") }
         }
@@ -266,7 +281,8 @@ struct VerifyRun {
     ) -> Verdicts.Line {
         // A disturbed generator makes a figure worse. The note explains that, but does not change
         // the verdict.
-        let remark = [fault, report.cautions.first.map { "note: \($0)" }].compactMap { $0 }
+        let caution = settings.isSmoke ? nil : report.cautions.first
+        let remark = [fault, caution.map { "note: \($0)" }].compactMap { $0 }
         return Verdicts.Line(
             promise: promise, measured: ns.map { Double($0) / 1e6 },
             remark: remark.joined(separator: "; "), isWhole: fault == nil)
