@@ -3,21 +3,22 @@
 # and what others notice beside a greedy client, a long list, a crowd of expiries, guessed secrets.
 #
 # For a machine that does nothing else meanwhile: about fifteen minutes. A bar is printed as PASS or
-# FAIL with its figure, and all of them again at the end; exits 1 when one failed. What each script
-# printed besides stays in .build/bars.
+# FAIL with its figure, and all of them again at the end; exits 3 when one failed. What each script
+# printed besides stays in OUT.
 #
 #   bench-scripts/bars.sh             builds what it needs
 #   ONLY="counts keys" bench-scripts/bars.sh
 #
 #   ONLY          of: get keys counts idle memory tails                          (all)
 #   ROUNDS, SECONDS_EACH, REALTIME   as for get.sh and keys.sh                    (3, 2, 1)
+#   NEEDLETAIL    a server that is built already; needletail-bench and keyspace-bench lie beside it
+#   OUT           the folder for the logs                                        (.build/bars)
 set -euo pipefail
 export LC_ALL=C
 cd "$(dirname "$0")/.."
 ONLY=${ONLY:-get keys counts idle memory tails}
 export ROUNDS=${ROUNDS:-3} SECONDS_EACH=${SECONDS_EACH:-2} REALTIME=${REALTIME:-1}
-NEEDLETAIL=$PWD/.build/release/needletail
-out=.build/bars
+out=${OUT:-.build/bars}
 mkdir -p "$out"
 rm -f "$out"/*.log
 lines=$out/lines
@@ -42,9 +43,12 @@ part() {
         echo "FAIL  $name printed no bar, see $out/$name.log" | tee -a "$lines"
 }
 
-echo "== build"
-./dev build
-./dev build needletail-bench keyspace-bench
+if [[ ! ${NEEDLETAIL:-} ]]; then
+    echo "== build"
+    ./dev build needletail needletail-bench keyspace-bench
+fi
+NEEDLETAIL=$(realpath "${NEEDLETAIL:-.build/release/needletail}")
+export NEEDLETAIL BENCH=${BENCH:-${NEEDLETAIL%/*}/needletail-bench}
 
 wants get && part get bench-scripts/get.sh
 wants keys && part keys bench-scripts/keys.sh
@@ -79,6 +83,7 @@ while True:
         c = http.client.HTTPConnection("127.0.0.1", port); c.request("GET", "/health")
         if c.getresponse().status == 200: break
     except OSError: time.sleep(0.0002)
+    if server.poll() is not None: sys.exit(f"bars.sh: {binary} ended before it answered")
 print((time.monotonic() - begun) * 1000)
 if number == "7":
     c.close(); time.sleep(3)
@@ -105,14 +110,14 @@ PYTHON
 fi
 
 if wants memory; then
-    part memory .build/release/keyspace-bench memory
-    part expiry .build/release/keyspace-bench expiry
+    part memory "${NEEDLETAIL%/*}/keyspace-bench" memory
+    part expiry "${NEEDLETAIL%/*}/keyspace-bench" expiry
     temp=$(mktemp -d)
     port=$(python3 -c 'import socket; s=socket.socket(); s.bind(("127.0.0.1",0)); print(s.getsockname()[1])')
     "$NEEDLETAIL" "127.0.0.1:$port" --dir "$temp" --shards 1 2>/dev/null &
     pid=$!
     until curl -s -o /dev/null "http://127.0.0.1:$port/ready"; do sleep 0.1; done
-    NEEDLETAIL_BENCH_SECRET=canonical-workload .build/release/needletail-bench put "127.0.0.1:$port" --keys 100000 \
+    NEEDLETAIL_BENCH_SECRET=canonical-workload "$BENCH" put "127.0.0.1:$port" --keys 100000 \
         --size 346 --requests 100000 --distribution sequential --pipeline 32 --user bench --quiet --json >/dev/null
     resident() { awk '/VmRSS/ { printf "%.1f", $2 / 1024 }' "/proc/$pid/status"; }
     bar "a node with 100,000 records of 348 bytes, resident" "$(resident)" "<=" 50 MiB
@@ -153,4 +158,6 @@ cat "$lines"
 passed=$(grep -c '^PASS' "$lines" || true)
 failed=$(grep -c '^FAIL' "$lines" || true)
 echo "$passed passed, $failed failed"
-((failed == 0))
+# A bar without a figure was not missed: its measurement is broken.
+! grep -qE 'nothing was printed|printed no bar' "$lines" || exit 1
+((failed == 0)) || exit 3

@@ -1,8 +1,9 @@
 #!/bin/bash
 # The canonical workload: one server, one set of runs, one table. `./dev bench` builds and runs it.
 #
-# Needletail is started with one shard on one CPU and needletail-bench works on another. What the
-# server does not serve yet is left out and said so. About a minute.
+# Needletail is started with one shard on one CPU and needletail-bench works on another. A run that
+# the server does not serve is left out and named; unless TARGET was given, the script then exits 1.
+# About a minute.
 #
 #   bench-scripts/bench.sh
 #   SECONDS_EACH=2 bench-scripts/bench.sh
@@ -181,3 +182,4 @@ for text in cautions: print(f"caution: {text}")
 PYTHON
 if ((${#missing[@]})); then echo "not served, or not possible: ${missing[*]}"; fi
 if [[ $KEEP ]]; then echo "results are in $KEEP; needletail-bench --compare A.json B.json"; fi
+[[ ! $server || ${#missing[@]} == 0 ]]

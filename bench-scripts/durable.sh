@@ -4,7 +4,7 @@
 # Server on one CPU, generator on another; runs interleaved; medians of ratios within a round.
 # Beside the server stand two yardsticks of the same run: a bare loop of pwrite and fdatasync on
 # the same file system, and redis-server with a dump.rdb of the same data. Ends with PASS or FAIL
-# for each bar whose part took part; exits 1 when one failed. About five minutes.
+# for each bar whose part took part; exits 3 when one failed. About five minutes.
 #
 #   bench-scripts/durable.sh
 #   PARTS="policies always" ROUNDS=1 bench-scripts/durable.sh
@@ -380,5 +380,5 @@ if has("snapshot.during.p99"):
     got = median(a - b for a, b in zip(figures["snapshot.long-turns.during"], figures["snapshot.long-turns.without"]))
     bar("the same: no turn longer than 500 us because of it", got <= 0, f"{mid('snapshot.long-turns.during'):.0f} such turns, {mid('snapshot.long-turns.without'):.0f} without")
 else: skip("a snapshot of 1,000,000")
-sys.exit(1 if failed else 0)
+sys.exit(3 if failed else 0)
 PYTHON

@@ -24,7 +24,7 @@
 #   NEEDLETAIL    the server's binary                        (.build/release/needletail)
 #   BENCH         the second load generator; empty for none  (.build/release/needletail-bench)
 #
-# Ends with PASS or FAIL for each bar whose targets took part; exits 1 when one failed.
+# Ends with PASS or FAIL for each bar whose targets took part; exits 3 when one failed.
 set -euo pipefail
 export LC_ALL=C
 cd "$(dirname "$0")/.."
@@ -408,5 +408,5 @@ for name, depth, target, other, bar in bars:
     by_cpu = ratio(depth, other, target, "cpu")
     print(f"{'PASS' if got >= bar else 'FAIL'}  {name}: {got:.2f} by {generator}, at least {bar:.2f}"
           f"  (by wrk {by_wrk:.2f}, wrk {mid(depth, target, 'client_busy'):.0f} % busy; by server CPU {by_cpu:.2f})")
-sys.exit(1 if failed else 0)
+sys.exit(3 if failed else 0)
 PYTHON

@@ -12,9 +12,10 @@
 #   ROUNDS, SECONDS_EACH   runs of each target and depth, their seconds     (3, 2)
 #   CONNECTIONS   open at once                                              (64)
 #   IO            the driver: uring or epoll                                (uring)
+#   HOPS=0        leaves out counting a hop's instructions under callgrind  (1)
 #   SERVER_CPUS, CLIENT_CPUS, REALTIME, NEEDLETAIL, BENCH   as for get.sh
 #
-# Ends with PASS or FAIL for each bar; exits 1 when one failed.
+# Ends with PASS or FAIL for each bar; exits 3 when one failed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 KEYS=${KEYS:-100000} SIZE=${SIZE:-348} ROUNDS=${ROUNDS:-3} SECONDS_EACH=${SECONDS_EACH:-2}
@@ -124,9 +125,11 @@ PYTHON
     if grep -q far "$temp/single" && grep -q near "$temp/single"; then break; fi
 done
 
-hops_status=0
-instructions=$(NEEDLETAIL=$NEEDLETAIL Benchmarks/counts/run --hops --no-build 2>&1) || hops_status=$?
-((hops_status == 0)) || instructions="the instructions of a hop were not counted: $instructions"
+instructions="left out"
+if [[ ${HOPS:-1} != 0 ]]; then
+    instructions=$(NEEDLETAIL=$NEEDLETAIL Benchmarks/counts/run --hops --no-build 2>&1) ||
+        instructions="the instructions of a hop were not counted: $instructions"
+fi
 
 python3 - "$temp" "$IO" "$instructions" "$part" <<'PYTHON'
 import json, sys
@@ -177,5 +180,5 @@ else:
     bar("two shards against one, P16", ratio("two", "one-free", 16), 1.20, "  (the generator shares their CPUs)")
 print(f"      two shards and the generator on two CPUs against one shard and the generator there, P16:"
       f" {ratio('two', 'one-free', 16):.2f} (generator busy {mid('two', 16, 'busy'):.0f} %)")
-sys.exit(1 if failed else 0)
+sys.exit(3 if failed else 0)
 PYTHON

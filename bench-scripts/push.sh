@@ -5,7 +5,7 @@
 # and the generator to another, runs are interleaved, ratios are taken within a round, figures are
 # medians over the rounds. Latencies compared are by the kernel's receive times, so that the
 # generator's own reading does not decide them. Ends with PASS or FAIL for each bar whose parts and
-# targets took part; exits 1 when one failed. About ten minutes in all.
+# targets took part; exits 3 when one failed. About ten minutes in all.
 #
 #   bench-scripts/push.sh
 #   PARTS="keys broadcast" ROUNDS=1 bench-scripts/push.sh
@@ -358,5 +358,5 @@ if both("stopped", ours):
     # --stream-buffer's 256 KiB for each of them would be 250 MiB.
     bar("the same: memory bounded", most, most <= 256 << 20, f"{most / 2**20:.0f} MiB at most")
 else: skip("1,000 listeners that stop reading")
-sys.exit(1 if failed else 0)
+sys.exit(3 if failed else 0)
 PYTHON

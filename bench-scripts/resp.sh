@@ -4,7 +4,7 @@
 # Each server has one CPU and the generator another. Runs are interleaved, ratios are taken within a
 # round and are medians over the rounds. The server's processor time for a command stands beside its
 # rate: at one request a connection the generator is mostly the one at its limit, and two servers then
-# show its rate. Ends with PASS or FAIL for each bar whose part took part; exits 1 when one failed.
+# show its rate. Ends with PASS or FAIL for each bar whose part took part; exits 3 when one failed.
 # About twelve minutes.
 #
 #   bench-scripts/resp.sh
@@ -260,5 +260,5 @@ for work, ratio in ratios.items():
     kept = ratio <= bar if most else ratio >= bar
     failed |= not kept
     print(f"{'PASS' if kept else 'FAIL'}  {work}: {ratio:.2f} of {peer}'s, at {'most' if most else 'least'} {bar}")
-sys.exit(failed)
+sys.exit(3 if failed else 0)
 PYTHON

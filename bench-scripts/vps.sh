@@ -15,7 +15,7 @@
 #   KEEP       a folder that keeps each result as JSON
 #   SERVER_CPUS, CLIENT_CPUS, NEEDLETAIL, BENCH                                    as in get.sh
 #
-# Other words go to verify: --only, --duration, --quiet.
+# Other words go to verify: --only, --duration, --smoke, --quiet.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh
@@ -85,7 +85,7 @@ import json, sys
 for line in json.load(open(sys.argv[1]))["lines"]:
     scale, unit = (1, "ms") if line["unit"] == "ms" else (1e6, "MB")
     cell = lambda v: "-" if v is None else f"{v / scale:.2f} {unit}"
-    print(f"{line['target']:11}{line['says']:58}{cell(line['promised']):>12}{cell(line['ours']):>12}"
+    print(f"{line['target']:11}{line['says']:42}{cell(line['promised']):>12}{cell(line['ours']):>12}"
           f"{cell(line['measured']):>12}  {'PASS' if line['holds'] else 'FAIL'}  {line['remark']}")
 PYTHON
     else
