@@ -30,9 +30,10 @@ fail() {
 # servers as soon as they are installed.
 need() {
     command -v "$1" >/dev/null || [[ -e $1 ]] && return
-    [[ $EUID == 0 ]] || refuse "$1 is missing: apt-get install ${*:2}"
+    [[ $EUID == 0 ]] || command -v sudo >/dev/null || refuse "$1 is missing: apt-get install ${*:2}"
     echo "$script: installing ${*:2}" >&2
     local apt=(env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get)
+    [[ $EUID == 0 ]] || apt=(sudo "${apt[@]}")
     "${apt[@]}" install -qq -y --no-install-recommends "${@:2}" >/dev/null 2>&1 ||
         { "${apt[@]}" update -qq && "${apt[@]}" install -qq -y --no-install-recommends "${@:2}"; } >/dev/null ||
         refuse "could not install ${*:2}"
