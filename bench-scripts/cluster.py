@@ -42,7 +42,7 @@ from durable_node import Connection, request  # noqa: E402
 BINARY = os.environ.get("NEEDLETAIL", os.path.join(top, ".build/release/needletail"))
 ENGINE = os.path.join(top, ".build/engine/nats-server")
 IS_SMOKE = "--smoke" in sys.argv
-SECONDS, SHARE = (1, 50) if IS_SMOKE else (5, 1)
+SECONDS, SHARE, DRAIN_SECONDS = (1, 50, 4) if IS_SMOKE else (5, 1, 40)
 IS_REALTIME = os.environ.get("REALTIME") == "1"
 VALUE = "x" * 500
 now = time.perf_counter
@@ -56,7 +56,7 @@ def report(what, figure, bar=""):
 def cluster(started=3, launchers=([], [], [])):
     """Three members with one shard each, of which some run."""
     with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
-        nodes = [Member(number, [*launcher, BINARY, "--engine", ENGINE, "--drain-timeout", "40"], folder, False)
+        nodes = [Member(number, [*launcher, BINARY, "--engine", ENGINE, "--drain-timeout", str(DRAIN_SECONDS)], folder, False)
                  for number, launcher in zip([3, 6, 9], launchers)]
         for node in nodes:
             stack.callback(node.kill)
