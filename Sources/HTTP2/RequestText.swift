@@ -90,6 +90,9 @@ struct RequestText {
             // A fixed key is enough: here no intermediary can confuse the two protocols.
             text.append(static: "\r\nSec-WebSocket-Key: bmVlZGxldGFpbCBodHRwMg==\r\n")
         }
+        // The data of a CONNECT has no framing. If the request is refused, the data must not be read
+        // as a second request.
+        if method.elementsEqual("CONNECT".utf8) { text.append(static: "Connection: close\r\n") }
         text += fields
         if !cookies.isEmpty {
             text.append(static: "cookie: ")

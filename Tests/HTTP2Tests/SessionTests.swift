@@ -237,7 +237,8 @@ import Testing
         #expect(
             pair.lines.first?.text
                 == "GET /ws HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
-                + "Sec-WebSocket-Key: bmVlZGxldGFpbCBodHRwMg==\r\nsec-websocket-version: 13\r\n\r\n"
+                + "Sec-WebSocket-Key: bmVlZGxldGFpbCBodHRwMg==\r\nConnection: close\r\n"
+                + "sec-websocket-version: 13\r\n\r\n"
         )
         pair.reply(
             0,

@@ -120,6 +120,20 @@ import Testing
         #expect(try link.ask("GET", "/health").status == "200")
     }
 
+    @Test(arguments: ["/ws", "/health", "/default/key/k"])
+    func `the data of a refused WebSocket is not a second request`(_ path: String) throws {
+        let server = try Server.start()
+        let token = try server.token("alice", "alice's secret")
+        let hidden =
+            "PUT /t/key/k HTTP/1.1\r\nHost: t\r\nAuthorization: Bearer \(token)\r\n"
+            + "Content-Length: 11\r\n\r\n{\"value\":1}"
+        let link = try link(server)
+        let id = link.http.ask(
+            "CONNECT", path, [(":protocol", "websocket")], body: Array(hidden.utf8), ends: false)
+        #expect(try link.runs { $0.replies[id]?.code != nil })
+        #expect(try link.ask("GET", "/t/key/k").status == "404")
+    }
+
     @Test(arguments: IODriver.allCases)
     func `floods end their connection, and others are served`(_ io: IODriver) throws {
         let server = try Server.start(io: io)
