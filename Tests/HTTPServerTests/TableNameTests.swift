@@ -2,6 +2,15 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Names of tables and keys` {
+    @Test func `a 404 suggests a record's path only for a name that a table can have`() throws {
+        let server = try Server.start()
+        #expect(try server.ask("GET", "/notes/today").text.contains("/notes/key/today"))
+        for path in ["/admin/nothing", "/.git/config"] {
+            let reply = try server.ask("GET", path)
+            #expect(reply.status >= 400 && !reply.text.contains("the record is at"))
+        }
+    }
+
     @Test(arguments: NodeShape.allCases)
     func `a table is named by 1 to 128 of a small alphabet`(_ shape: NodeShape) throws {
         let node = try TableNode.shared(shape)

@@ -190,10 +190,15 @@ extension Shard {
     private static func nothingAt(
         _ path: UnsafeRawBufferPointer, _ parsed: TablePath
     ) -> ErrorText {
-        if parsed.isReserved { return "This version of the node has nothing at this path" }
         let parts = unsafe path.dropFirst().split(
             separator: UInt8(ascii: "/"), omittingEmptySubsequences: false)
-        guard unsafe parts.count == 2, unsafe !parts[0].isEmpty, unsafe !parts[1].isEmpty else {
+        let name = unsafe parts.first.map {
+            unsafe TableName.judge(UnsafeRawBufferPointer(rebasing: $0))
+        }
+        if parsed.isReserved || name == .reserved {
+            return "This version of the node has nothing at this path"
+        }
+        guard unsafe parts.count == 2, name == .good, unsafe !parts[1].isEmpty else {
             return "There is nothing at this path: a record is at /TABLE/key/KEY"
         }
         let table = unsafe SentText(UnsafeRawBufferPointer(rebasing: parts[0]))
