@@ -1,10 +1,12 @@
 #define _GNU_SOURCE
 #include "parts.h"
 
+#include <errno.h>
 #include <linux/inet_diag.h>
 #include <linux/netlink.h>
 #include <linux/sock_diag.h>
 #include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <stdint.h>
 #include <string.h>
 #include <sys/socket.h>
@@ -32,9 +34,9 @@ static int put(const struct sockaddr_storage *from, uint32_t address[4], uint16_
 long machine_peer_user(int socket_) {
     struct sockaddr_storage peer, own;
     socklen_t peer_size = sizeof peer, own_size = sizeof own;
-    if (getpeername(socket_, (struct sockaddr *)&peer, &peer_size)) return -1;
-    if (getsockname(socket_, (struct sockaddr *)&own, &own_size)) return -1;
-    if (peer.ss_family != AF_INET && peer.ss_family != AF_INET6) return -1;
+    if (getpeername(socket_, (struct sockaddr *)&peer, &peer_size)) return -errno;
+    if (getsockname(socket_, (struct sockaddr *)&own, &own_size)) return -errno;
+    if (peer.ss_family != AF_INET && peer.ss_family != AF_INET6) return -EAFNOSUPPORT;
 
     struct {
         struct nlmsghdr head;
@@ -54,19 +56,28 @@ long machine_peer_user(int socket_) {
     question.body.id.idiag_cookie[1] = INET_DIAG_NOCOOKIE;
 
     int netlink = socket(AF_NETLINK, SOCK_DGRAM | SOCK_CLOEXEC, NETLINK_SOCK_DIAG);
-    if (netlink < 0) return -1;
-    long user = -1;
+    if (netlink < 0) return -errno;
+    long user = -EPROTO;
     struct {
         struct nlmsghdr head;
         struct inet_diag_msg body;
         char more[512];
     } answer;
     // The kernel answers such a question before send returns.
-    if (send(netlink, &question, sizeof question, 0) == sizeof question) {
-        ssize_t count = recv(netlink, &answer, sizeof answer, MSG_DONTWAIT);
-        if (count >= (ssize_t)(sizeof answer.head + sizeof answer.body) &&
-            answer.head.nlmsg_type == SOCK_DIAG_BY_FAMILY)
-            user = answer.body.idiag_uid;
+    ssize_t count = send(netlink, &question, sizeof question, 0);
+    if (count >= 0) count = recv(netlink, &answer, sizeof answer, MSG_DONTWAIT);
+    if (count < 0) {
+        user = -errno;
+    } else if (count >= (ssize_t)(sizeof answer.head + sizeof answer.body)) {
+        if (answer.head.nlmsg_type == SOCK_DIAG_BY_FAMILY) {
+            // The kernel reports a closed socket as root's, and a listener in place of one that is gone.
+            int isOpen = answer.body.idiag_inode != 0 && answer.body.idiag_state != TCP_LISTEN;
+            user = isOpen ? (long)answer.body.idiag_uid : -ENOTCONN;
+        } else if (answer.head.nlmsg_type == NLMSG_ERROR) {
+            int error;
+            memcpy(&error, &answer.body, sizeof error);
+            if (error < 0) user = error;
+        }
     }
     close(netlink);
     return user;

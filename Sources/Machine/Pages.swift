@@ -17,6 +17,8 @@ import Glibc
                 "mmap \(rounded) bytes", errno,
                 hint: "lower --max-connections or give the process more memory")
         }
+        // With huge pages, the first entry of each table would cost 2 MiB.
+        unsafe _ = madvise(memory, rounded, MADV_NOHUGEPAGE)
         unsafe base = unsafe memory
         self.byteCount = rounded
     }

@@ -62,8 +62,9 @@
         guard waiting > 0 else { return nil }
         let index = unsafe base[head]
         head += 1
-        if head == capacity { head = 0 }
         waiting -= 1
+        // An empty queue starts over, so that it does not touch all of its pages in time.
+        if head == capacity || waiting == 0 { head = 0 }
         return index
     }
 

@@ -64,6 +64,8 @@ public struct Configuration: Sendable {
     /// Clients must show a certificate of these authorities.
     public var tlsClientCA: String?
     public var tlsOnly = false
+    /// A plain connection would go around the check of client certificates.
+    public var requiresTLS: Bool { tlsOnly || tlsClientCA != nil }
 
     // Who may do what.
     /// nil: requests from this machine in local mode may create accounts, and nobody else.

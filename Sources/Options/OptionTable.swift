@@ -35,8 +35,8 @@ extension Option {
         Option(
             "max-connections", .node, .whole(1...1_000_000) { $0.connectionsMax = $1 },
             default: .automatic("the limit of open files less a reserve"),
-            doc: "The most connections at once. Further ones get 503 with Retry-After and are "
-                + "closed."),
+            doc: "The most sockets at once. Further ones get 503 with Retry-After and are closed. "
+                + "Listeners never take the last twentieth, and one address only half of it."),
         Option(
             "resp", .node, .address(ports: 0...65535) { $0.respListen = $1 },
             default: .automatic("none: RESP is spoken on the main port"),
@@ -65,8 +65,8 @@ extension Option {
                 "half of what --max-memory leaves of the machine's memory, or of the cgroup's "
                     + "limit, up to the larger of 256 MiB and --max-memory"),
             doc: "Memory held for clients, all together: requests that are arriving, replies not "
-                + "read yet, what they subscribe to. Past it requests for more of it wait, and "
-                + "then get 503 or -OOM."),
+                + "read yet, what they subscribe to, HTTP/2 streams. Past it requests for more of "
+                + "it wait, and then get 503 or -OOM."),
         Option(
             "eviction", .node, .choice { $0.eviction = $1 }, default: .value("none"),
             brief: "Whether a full node deletes unused records.",
@@ -192,7 +192,7 @@ extension Option {
             "tls-client-ca", .tls, file { $0.tlsClientCA = $1 }, default: .none,
             doc:
                 "Certificates of authorities, as PEM. Clients must then show a certificate that one of "
-                + "them signed."),
+                + "them signed. Implies --tls-only."),
         Option(
             "tls-only", .tls, .toggle { $0.tlsOnly = $1 }, default: .none,
             doc: "Plain reads are sent to https, and other plain requests are refused."),

@@ -146,6 +146,13 @@ import Testing
         #expect(try server.connect(tls: .init()).ask("GET", "/health").status == 200)
     }
 
+    @Test func `--tls-client-ca keeps out a client that speaks plain text`() throws {
+        let authority = try TestCertificate.folder() + "/ca.pem"
+        let server = try Server.start(
+            try TestCertificate.options() + ["--tls-client-ca", authority])
+        #expect(try server.connect(tls: Self.plain).ask("POST", "/auth/mallory").status == 403)
+    }
+
     @Test(arguments: [
         (["--tls-cert", "a"], "--tls-cert: needs --tls-key"),
         (["--tls-only"], "--tls-only: needs a certificate"),

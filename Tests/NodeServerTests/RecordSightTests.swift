@@ -413,6 +413,20 @@ import Wire
         }
     }
 
+    @Test func `a request with any forwarding header or without an origin is not local`() throws {
+        let server = try Server.start()
+        #expect(try RESPCaller(server).ask("SET", "k", "v") == "OK")
+        let reader = Caller(try server.connect(), nil)
+        for header in [
+            "Forwarded: for=a", "Via: 1.1 a", "X-Forwarded-Host: a", "x-forwarded-proto: https",
+            "X-Real-IP: ::1", "X-Client-IP: ::1", "True-Client-IP: ::1", "CF-Connecting-IP: ::1",
+            "Origin: null",
+        ] {
+            expect(200, try reader.get("/default/key/k"))
+            #expect(try reader.get("/default/key/k", header + "\r\n").status == 401, "\(header)")
+        }
+    }
+
     private func overRESP(_ who: Who, _ node: TableNode) throws -> RESPCaller {
         switch who {
         case .nobody: try RESPCaller(node.server)

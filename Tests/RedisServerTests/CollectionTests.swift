@@ -83,7 +83,7 @@ import Wire
     /// Waits until a client stands in line: what it waits for is pushed after that.
     private func whenBlocked(_ count: Int, _ redis: RESPCaller) throws {
         for _ in 0..<2000 {
-            if try redis.ask("INFO", "clients").contains("blocked_clients:\(count)\r") { return }
+            if try redis.ask("INFO", "clients").contains("blocked_clients:\(count)\r\n") { return }
             usleep(2000)
         }
         Issue.record("nobody waits")
@@ -176,6 +176,63 @@ import Wire
         try whenBlocked(0, other)
         _ = try other.ask("RPUSH", "jobs", "a")
         #expect(try other.ask("LLEN", "jobs") == "1")
+    }
+
+    @Test(arguments: IODriver.allCases, [["jobs"], names(8) + ["jobs"]])
+    func `an element is not lost on a client that sent more and has left`(
+        _ io: IODriver, _ keys: [String]
+    ) throws {
+        let server = try NodeShape(io: io, shards: 2).start()
+        let (gone, other) = (try RESPCaller(server), try RESPCaller(server))
+        try gone.say(["BLPOP"] + keys + ["0"])
+        try whenBlocked(1, other)
+        try gone.say("ECHO", String(repeating: "x", count: 300_000))
+        gone.client.close()
+        try whenBlocked(0, other)
+        #expect(try other.ask("RPUSH", "jobs", "a") == "1")
+        #expect(try other.ask("LLEN", "jobs") == "1")
+        // A client that sends too much to be watched is told so.
+        try other.say(["BLPOP"] + keys.dropLast() + ["none", "0"])
+        try other.say("EXISTS", String(repeating: "x", count: 1 << 20))
+        #expect(RESPCaller.text(try other.hear()).hasPrefix("-UNBLOCKED a blocked client may send"))
+        #expect(RESPCaller.text(try other.hear()) == "0")
+        #expect(server.answers)
+    }
+
+    @Test(arguments: [1, 2])
+    func `clients that wait for many keys count against the client memory`(_ shards: Int) throws {
+        let server = try NodeShape(io: .epoll, shards: shards).start([
+            "--client-memory", "1MiB", "--max-value", "64KiB",
+        ])
+        let (words, other) = (["BLPOP"] + Self.names(1000) + ["queue0"], try RESPCaller(server))
+        let waiters = [try RESPCaller(server), try RESPCaller(server)]
+        for (number, waiter) in waiters.enumerated() {
+            try waiter.say(words + ["0"])
+            try whenBlocked(number + 1, other)
+        }
+        #expect(try other.ask(words + ["0"]).hasPrefix("-OOM"))
+        #expect(try other.ask("BLPOP", "jobs", "0.01") == "nil")
+        waiters[0].client.close()
+        try whenBlocked(1, other)
+        #expect(try other.ask(words + ["0.01"]) == "nil")
+        _ = try other.ask("RPUSH", "queue999", "a")
+        #expect(RESPCaller.text(try waiters[1].hear()) == "[queue999 a]")
+        #expect(server.answers)
+    }
+
+    @Test func `clients that leave long queues together do not hold up the others`() throws {
+        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let (words, other) = (["BLPOP"] + Self.names(1000) + ["0"], try RESPCaller(server))
+        let waiters = try (0..<200).map { _ in try RESPCaller(server) }
+        let start = server.figures.ticks
+        for waiter in waiters { try waiter.say(words) }
+        try whenBlocked(200, other)
+        let entered = server.figures.ticks
+        for waiter in waiters.dropLast() { waiter.client.close() }
+        try whenBlocked(1, other)
+        #expect(server.figures.ticks - entered <= 5 + (entered - start) / 2)
+        _ = try other.ask("RPUSH", "queue500", "a")
+        #expect(RESPCaller.text(try waiters[199].hear()) == "[queue500 a]")
     }
 
     @Test(arguments: [3, 500])

@@ -41,6 +41,24 @@ import Testing
         #expect(server.answers)
     }
 
+    @Test(arguments: NodeShape.few)
+    func `NOLOOP leaves out a client's own changes, but not an expiry or those of others`(
+        _ shape: NodeShape
+    ) throws {
+        let server = try shape.start()
+        let (own, other) = (try tracker(server, "BCAST", "NOLOOP"), try RESPCaller(server))
+        for key in ["a", "b", "c", "d"] {
+            #expect(try own.ask("SET", key, "1") == "OK")
+            #expect(try own.ask("MSET", key, "2", "e", "2") == "OK")
+            #expect(try own.ask("EVAL", "return redis.call('INCR', KEYS[1])", "1", key) == "3")
+            _ = try other.ask("SET", key, "1")
+            #expect(RESPCaller.text(try own.hear()) == ">invalidate [\(key)]")
+        }
+        #expect(try own.ask("SET", "brief", "1", "PX", "200") == "OK")
+        #expect(RESPCaller.text(try own.hear()) == ">invalidate [brief]")
+        #expect(server.answers)
+    }
+
     @Test func `a client that has read too many keys is notified of all`() throws {
         let server = try NodeShape(io: .epoll, shards: 1).start()
         let (reader, writer) = (try tracker(server), try RESPCaller(server))

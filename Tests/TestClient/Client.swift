@@ -29,8 +29,9 @@ public final class Client: @unchecked Sendable {
     /// - Parameter receiveBuffer: A small one makes the server feel back-pressure early. It has
     ///   to be set before connecting, since the window is agreed on then.
     ///   - tls: Speaks TLS, of this version if one is given.
+    ///   - host: Connects from 127.0.0.`host`, which the server takes for another client.
     public init(
-        port: UInt16, receiveBuffer: Int32? = nil, tls: TLSWish? = .ofAll
+        port: UInt16, receiveBuffer: Int32? = nil, tls: TLSWish? = .ofAll, from host: UInt32? = nil
     ) throws(ClientError) {
         self.port = port
         fd = socket(
@@ -43,6 +44,15 @@ public final class Client: @unchecked Sendable {
         setsockopt(fd, Int32(IPPROTO_TCP), TCP_NODELAY, &on, 4)
         var address = sockaddr_in()
         address.sin_family = sa_family_t(AF_INET)
+        if let host {
+            address.sin_addr.s_addr = (0x7F00_0000 | host).bigEndian
+            let outcome = withUnsafePointer(to: &address) {
+                $0.withMemoryRebound(to: sockaddr.self, capacity: 1) {
+                    bind(fd, $0, socklen_t(MemoryLayout<sockaddr_in>.size))
+                }
+            }
+            guard outcome == 0 else { throw .system("bind", errno) }
+        }
         address.sin_port = port.bigEndian
         address.sin_addr.s_addr = UInt32(0x7F00_0001).bigEndian
         let outcome = withUnsafePointer(to: &address) {

@@ -53,6 +53,6 @@ int machine_take_turns(int how);
 int machine_pace_begin(int share);
 void machine_pace_end(void);
 
-// The user whose process has the other end of a TCP connection within this machine; -1 if the kernel
-// does not say, as for a peer on another machine.
+// The user whose process has the other end of a TCP connection within this machine; -errno if the
+// kernel does not say, as for a peer on another machine. -ENOTCONN: no process has that end any more.
 long machine_peer_user(int socket);

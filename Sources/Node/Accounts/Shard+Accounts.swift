@@ -156,7 +156,12 @@ extension Shard {
         var rest = request.fieldLines
         while let line = unsafe rest.next(in: request.bytes.bytes) {
             let name = request.slice(line.name)
-            if name.equalsIgnoringCase("x-forwarded-for") || name.equalsIgnoringCase("forwarded") {
+            if name.extracting(first: 12).equalsIgnoringCase("x-forwarded-")
+                || name.equalsIgnoringCase("forwarded") || name.equalsIgnoringCase("via")
+                || name.equalsIgnoringCase("x-real-ip") || name.equalsIgnoringCase("x-client-ip")
+                || name.equalsIgnoringCase("true-client-ip")
+                || name.equalsIgnoringCase("cf-connecting-ip")
+            {
                 return true
             }
         }

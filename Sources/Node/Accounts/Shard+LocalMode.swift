@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import Synchronization
 import Wire
 
 /// Who may create accounts without the admin.
@@ -66,6 +67,15 @@ extension Shard {
         if let layer = unsafe line.layer, case .stream(_, let carrier) = unsafe layer.pointee.kind {
             return isOwnUser(transport.line(carrier))
         }
-        return PeerUser.isOwn(transport.fd(of: line))
+        do throws(SystemError) {
+            return try PeerUser.isOwn(transport.fd(of: line))
+        } catch {
+            if unsafe !state.pointee.hasWarnedOfPeerUser.exchange(true, ordering: .relaxed) {
+                log.warn(
+                    "a request does not count as local, because its user is unknown",
+                    ("error", "\(error)"))
+            }
+            return false
+        }
     }
 }

@@ -113,14 +113,21 @@ extension Shard {
         let shape = shape(line, request)
         if line.flags.contains(.refused) {
             // Browsers never reconnect to a stream after any status but 200.
-            if asksForStream(request) { return replyFarewell(line, shape) }
-            var reply = beginReply(line, shape, .serviceUnavailable)
-            HTTPReplyHead.field("Retry-After", "1", into: &reply)
-            return finishError(
-                line, shape, "The node has as many connections as --max-connections allows", reply)
+            return asksForStream(request) ? replyFarewell(line, shape) : replyFull(line, shape)
         }
         if line.flags.contains(.needsTLS) { return refuseInsecure(line, request, shape) }
         route(line, request, shape)
+    }
+
+    /// Refuses a connection that is over its `ConnectionLimit`, and closes it.
+    mutating func replyFull(_ line: Line, _ shape: ReplyShape) {
+        line.flags.insert(.closeAfterReply)
+        var reply = beginReply(line, shape.union(.closes), .serviceUnavailable)
+        HTTPReplyHead.field("Retry-After", "1", into: &reply)
+        finishError(
+            line, shape,
+            "The node has as many connections as --max-connections allows, or as many HTTP/2 streams as --client-memory does",
+            reply)
     }
 
     /// What the reply needs to know about the request, and whether it is the connection's last one.

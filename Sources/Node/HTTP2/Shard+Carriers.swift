@@ -41,9 +41,9 @@ extension Shard {
         if carrier.deadlineMeaning == .head {
             setDeadline(carrier, .head, after: settings.headerTimeoutMs)
         }
-        // A stream counts as a connection, because it can cost as many resources.
+        // A stream burdens its shard as much as a socket does.
         unsafe state.pointee.shardConnections[number].add(1, ordering: .relaxed)
-        guard let line = admit() else { return nil }
+        guard let line = admit(on: transport.fd(of: carrier), carrier: carrier) else { return nil }
         let layer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
         unsafe layer.initialize(to: Layer(.stream(stream, carrier: carrier.number)))
         unsafe line.layer = unsafe layer

@@ -378,6 +378,7 @@ extension Shard {
         let revealedBefore = unsafe state.pointee.revealedWrite
         unsafe state.pointee.revealedWrite = 0
         unsafe state.pointee.sendsOwnEvents = true
+        unsafe state.pointee.writer = head.context.client
         let mark = store.logMark
         store.logMark = LogMark(
             transaction: unsafe long.pointee.isWriting
@@ -453,6 +454,7 @@ extension Shard {
         }
         store.logMark = mark
         unsafe state.pointee.sendsOwnEvents = false
+        unsafe state.pointee.writer = 0
         unsafe state.pointee.revealedWrite = revealedBefore
         return isDone
     }

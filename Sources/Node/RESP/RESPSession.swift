@@ -10,10 +10,12 @@ struct RESPContext: BitwiseCopyable {
     var asker = Asker.nobody
     /// The RESP version of the reply.
     var version: UInt8 = 2
-    /// The transaction that the command belongs to, which has already locked the keys; 0: none.
-    var transaction: UInt64 = 0
     /// The step that a coordinator asks of a participant. `whole` is the command itself.
     var step = PartStep.whole
+    /// The transaction that the command belongs to, which has already locked the keys; 0: none.
+    var transaction: UInt64 = 0
+    /// The id of the client's connection; 0: the node made the command itself.
+    var client: UInt64 = 0
 
     var isHolding: Bool { transaction != 0 }
 }
@@ -115,6 +117,7 @@ enum PartStep: UInt8 {
         self.local = local
         createdMs = nowMs
         lastMs = nowMs
+        self.context.client = id
     }
 
     /// Forgets the watched keys.

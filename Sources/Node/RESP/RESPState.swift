@@ -42,6 +42,8 @@ import Wire
     /// A RESP command is running. It sends its own keyspace notifications, so the generic ones are
     /// suppressed.
     var sendsOwnEvents = false
+    /// The id of the connection whose command is running, for NOLOOP; 0: none.
+    var writer: UInt64 = 0
     /// Writing transactions that wait for a snapshot to end.
     var awaitingSnapshot: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
     /// Long commands, which run in slices. Those that wait are in the order of their arrival.

@@ -77,6 +77,8 @@ import Wire
     var waitsUntilMs: UInt64? = nil
     var waitsOn: [Int] = []
     var isParked = false
+    /// The client memory that the command takes while it is blocked.
+    var heldForWaiting: HeldBytes? = nil
     /// The cluster's home stays on this node until the transaction ends.
     var holdsHome = false
 

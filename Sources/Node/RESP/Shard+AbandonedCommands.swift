@@ -39,12 +39,21 @@ extension Shard {
         }
     }
 
+    /// Ends the wait of a blocked command if its client has left.
+    mutating func askWhetherAbandoned(_ ticket: UInt64, of asker: Int) {
+        guard asker == number else {
+            return send(asker, Message.Abandoned(isQuestion: true, ticket: ticket))
+        }
+        if isAbandoned(ticket, false) { endWaiting(ticket, of: asker) }
+    }
+
     mutating func receiveAbandoned(_ message: UnsafeRawBufferPointer, from shard: Int) {
         let about = unsafe message.load(as: Message.Abandoned.self)
         if about.isQuestion {
             guard isAbandoned(about.ticket, about.isOld) else { return }
             return send(shard, Message.Abandoned(isQuestion: false, ticket: about.ticket))
         }
+        endWaiting(about.ticket, of: shard)
         let resp = unsafe resp
         for place in unsafe resp.pointee.longCommands.indices {
             let long = unsafe resp.pointee.longCommands[place]

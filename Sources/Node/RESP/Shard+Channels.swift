@@ -31,6 +31,13 @@ extension Shard {
             default: .channel
             }
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
+            if transport.reserved[line.number] != nil,
+                !mayListen(line, from: PeerAddress.of(transport.fd(of: line)).network)
+            {
+                line.flags.insert(.closeAfterReply)
+                let state = unsafe resp
+                return unsafe state.pointee.out.error("ERR max number of clients reached")
+            }
             for place in 1..<max(1, words.count) {
                 unsafe addSubscription(line, session, words[place], kind)
             }

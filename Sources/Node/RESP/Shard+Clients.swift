@@ -71,7 +71,7 @@ extension Shard {
                 unsafe filter.matches(session, asker: asker)
             else { continue }
             if let how = filter.unblocks {
-                if unblock(line, how) { killed += 1 }
+                if unblock(line, error: how == .error ? Self.unblocked : nil) { killed += 1 }
                 continue
             }
             killed += 1

@@ -12,6 +12,7 @@ extension Shard {
         countCommand(facts)
         let start = out.count
         unsafe resp.pointee.sendsOwnEvents = true
+        unsafe resp.pointee.writer = context.client
         if context.step == .whole {
             let startNs = isMeasured(facts) ? Clock.monotonicNs() : 0
             let isTogether = !facts.hasOneKey && mayWriteSeveral(facts, words)
@@ -23,6 +24,7 @@ extension Shard {
             executeStep(facts, words, context, into: &out)
         }
         unsafe resp.pointee.sendsOwnEvents = false
+        unsafe resp.pointee.writer = 0
         if out.count &- start > ShardSettings.copiedBytesMax {
             settleReply(facts, from: start, &out)
         }

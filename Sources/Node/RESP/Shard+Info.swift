@@ -52,10 +52,7 @@ extension Shard {
         case "server": serverFigures()
         case "clients":
             [
-                (
-                    "connected_clients",
-                    "\(unsafe state.pointee.connections.load(ordering: .relaxed))"
-                ),
+                ("connected_clients", "\(unsafe state.pointee.sockets.count)"),
                 ("maxclients", "\(settings.connectionsMax)"),
                 (
                     "blocked_clients",

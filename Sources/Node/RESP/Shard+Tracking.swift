@@ -10,6 +10,8 @@ struct InvalidatedKeys {
         let hash: UInt64
         let table: TableNumber
         let owner: RecordOwner
+        /// The id of the connection that changed the key; 0: none.
+        let writer: UInt64
     }
 
     /// Above this many keys, clients get one invalidation for all keys.
@@ -30,7 +32,7 @@ struct InvalidatedKeys {
         return all
     }()
 
-    mutating func append(_ change: Change, hash: UInt64) {
+    mutating func append(_ change: Change, hash: UInt64, writer: UInt64) {
         if isAll { return }
         if entries.count == Self.keysMax {
             isAll = true
@@ -39,7 +41,7 @@ struct InvalidatedKeys {
             unsafe entries.append(
                 Entry(
                     key: Array(change.record.key), hash: hash, table: change.table,
-                    owner: change.record.owner))
+                    owner: change.record.owner, writer: writer))
         }
     }
 }
@@ -79,7 +81,10 @@ extension Shard {
     mutating func invalidate(_ change: Change) {
         guard mayBeCached(change.table) else { return }
         let resp = unsafe resp
-        unsafe resp.pointee.invalidated.append(change, hash: trackedHash(change.record.key))
+        let isByClient = change.kind != .expired && change.kind != .evicted
+        let writer = unsafe isByClient ? resp.pointee.writer : 0
+        unsafe resp.pointee.invalidated.append(
+            change, hash: trackedHash(change.record.key), writer: writer)
     }
 
     /// A notification names no database, so equal keys of all databases count as one.
@@ -180,6 +185,8 @@ extension Shard {
             var keys = invalidated
             keys.entries = []
             for entry in invalidated.entries where tracking.wants(entry.key, hash: entry.hash) {
+                // The key stays tracked, because the client may cache what it has written.
+                if tracking.options.hasNoLoop, entry.writer == context.client { continue }
                 guard mayLearn(context.asker, of: entry) else { continue }
                 keys.entries.append(entry)
                 if !isReading { tracking.forget(entry.hash) }

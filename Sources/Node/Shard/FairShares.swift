@@ -21,6 +21,8 @@ struct FairShares {
         return true
     }
 
+    func isHeld(by network: UInt64) -> Bool { counts[network] != nil }
+
     mutating func give(_ given: Int, from network: UInt64) {
         guard given > 0, let own = counts[network] else { return }
         counts[network] = own > given ? own - given : nil

@@ -20,13 +20,17 @@ import Synchronization
     let shardsShed = Atomic<Int>(0)
     /// Whether a shard still accepts connections, which it may assign to the others.
     let listens = Atomic<Bool>(true)
-    /// Connections within `--max-connections`. Refused ones are counted by their shards.
-    let connections = Atomic<Int>(0)
+    /// Sockets within `--max-connections`, and HTTP/2 streams within `--client-memory`. Refused
+    /// ones are counted by their shards.
+    let sockets: ConnectionLimit
+    let http2Streams: ConnectionLimit
     /// The client memory that is used by request bodies which are still arriving.
     let bodyBytes = Atomic<Int>(0)
     let clientMemory: ClientMemory
     /// Whether the operator was warned of an untrusted proxy.
     let hasWarnedOfProxy = Atomic<Bool>(false)
+    /// Whether the operator was warned that the kernel does not name the user of a client.
+    let hasWarnedOfPeerUser = Atomic<Bool>(false)
     /// Shards whose records have reached their part of `--max-memory`.
     let shardsAtMemoryLimit = Atomic<Int>(0)
     /// Which changes of keys are published on channels (`notify-keyspace-events`).
@@ -53,7 +57,7 @@ import Synchronization
     let facts: NodeFacts
 
     static func make(
-        shardCount: Int, clientBytesMax: Int, facts: NodeFacts
+        shardCount: Int, socketsMax: Int, clientBytesMax: Int, facts: NodeFacts
     ) throws(SystemError) -> UnsafeMutablePointer<NodeState> {
         let counts = UnsafeMutablePointer<Atomic<Int>>.allocate(capacity: shardCount)
         let flags = UnsafeMutablePointer<WakeFlag>.allocate(capacity: shardCount)
@@ -74,7 +78,7 @@ import Synchronization
             to: NodeState(
                 shardConnections: counts, shardCount: shardCount, mailboxes: boxes,
                 wakeFlags: flags, wakers: wakers, figures: figures, facts: facts,
-                clientBytesMax: clientBytesMax))
+                socketsMax: socketsMax, clientBytesMax: clientBytesMax))
         return unsafe place
     }
 
@@ -82,7 +86,7 @@ import Synchronization
         shardConnections: UnsafeMutablePointer<Atomic<Int>>, shardCount: Int,
         mailboxes: UnsafeMutablePointer<Mailbox>, wakeFlags: UnsafeMutablePointer<WakeFlag>,
         wakers: UnsafeMutablePointer<Waker>, figures: UnsafeMutablePointer<ShardFigures>,
-        facts: NodeFacts, clientBytesMax: Int
+        facts: NodeFacts, socketsMax: Int, clientBytesMax: Int
     ) {
         unsafe self.shardConnections = unsafe shardConnections
         self.shardCount = shardCount
@@ -92,6 +96,9 @@ import Synchronization
         unsafe self.figures = unsafe figures
         self.facts = facts
         clientMemory = ClientMemory(bytesMax: clientBytesMax)
+        sockets = ConnectionLimit(countMax: socketsMax)
+        http2Streams = ConnectionLimit(
+            countMax: min(clientBytesMax / ConnectionLimit.streamBytes, ConnectionLimit.streamsMax))
     }
 
     /// Moves every shard to the next stage of the shutdown.

@@ -166,7 +166,7 @@ import Wire
         // Do not spin while a mailbox is full: the shard that must empty it may need this processor.
         let hasInput = transport.runnable.count > 0
         if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }
-        if hasLongCommands || hasTransactionWork || wasCalled { return 0 }
+        if hasLongCommands || hasTransactionWork || hasWaitingWork { return 0 }
         if store.hasUpkeep || snapshotContinues || dumpContinues || hasDecided() { return 0 }
         if unsafe resp.pointee.channels.hasLeaving { return 0 }
         var wakeMs = transport.timers.nextDeadlineMs

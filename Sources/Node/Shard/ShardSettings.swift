@@ -68,6 +68,11 @@ import Wire
     static let refusalsOfNodeMax = 128
     /// When a connection has more unprocessed input than this, further bytes stay in the kernel.
     static let inputPauseBytes = 32 * 1024
+    /// The same for a client that is blocked, as in BLPOP. Its end arrives only after all that it
+    /// has sent. Beyond this limit the node can't see whether the client is still there, so its
+    /// command fails after `blockedUnreadMs`.
+    static let blockedInputBytesMax = 1 << 20
+    static let blockedUnreadMs: UInt64 = 1_000
     /// Unprocessed input may use at most 1/`inputShare` of the block pool.
     static let inputShare = 4
     /// Blocks of replies queued for one connection before its next request waits: 256 KiB.

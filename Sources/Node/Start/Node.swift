@@ -88,7 +88,7 @@ public enum Node {
         let scheme = certificates == nil ? "http" : "https"
         unsafe settings.nodeAddress = unsafe kept("\"\(scheme)://\(facts.address)\"")
         let state = unsafe try NodeState.make(
-            shardCount: shardCount,
+            shardCount: shardCount, socketsMax: connectionsMax,
             clientBytesMax: clientBytes - settings.blockPoolBytes * shardCount, facts: facts)
         let health = unsafe healthBody(nodeID: directory.nodeID)
 
@@ -144,7 +144,8 @@ public enum Node {
         for number in 0..<shardCount {
             let start = unsafe ShardStart(
                 number: number, settings: settings, state: state, choice: choice,
-                slotCount: connectionsMax + settings.refusalsMax, healthBody: health,
+                slotCount: connectionsMax + state.pointee.http2Streams.countMax
+                    + settings.refusalsMax, healthBody: health,
                 listenerFD: number == 0 ? listenerFD : -1,
                 respListenerFD: number == 0 ? respListener?.fd ?? -1 : -1, log: log,
                 keyspace: keyspace, registry: registry, owners: owners,
@@ -186,7 +187,7 @@ public enum Node {
         unsafe state.pointee.wakeAll()
         try door.open(exchange, cluster, options, signingKey: accounts.jwtKey)
         logWhoGetsIn(settings, options, bound: bound, directory: directory.path, log)
-        let home = homePage(at: bound, scheme: configuration.tlsOnly ? "https" : "http")
+        let home = homePage(at: bound, scheme: configuration.requiresTLS ? "https" : "http")
         log.info("listening", ("addr", bound), ("open", home))
         if let respListener { log.info("listening for RESP", ("addr", respListener.text)) }
         let signal = wait(signals, renewing: certificates)
@@ -255,7 +256,7 @@ public enum Node {
             let now = Clock.monotonicMs()
             let signal = signals.wait(timeoutMs: now < end ? min(end - now, pollMs) : 0)
             if now < end, signal == nil { continue }
-            let left = unsafe state.pointee.connections.load(ordering: .relaxed)
+            let left = unsafe state.pointee.sockets.count
             log.warn("drain cut short", ("connections", left))
             break
         }

@@ -46,6 +46,7 @@ extension Shard {
         _ line: Line, format: Stream.Format, _ wanted: [Wanted], _ listener: Listener,
         mayGrow: Bool = false
     ) -> Bool {
+        guard mayListen(line, from: listener.network) else { return false }
         var flags: Stream.Flags = []
         if listener.needsToken { flags.insert(.needsToken) }
         if listener.mustAsk { flags.insert(.headWaits) }

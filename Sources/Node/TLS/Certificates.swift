@@ -38,7 +38,7 @@ final class Certificates: Sendable {
         -> Certificates?
     {
         guard let source = Source(configuration) else { return nil }
-        return try Certificates(source, isRequired: configuration.tlsOnly, log: log)
+        return try Certificates(source, isRequired: configuration.requiresTLS, log: log)
     }
 
     private init(_ source: Source, isRequired: Bool, log: Log) throws(CertificateFailure) {

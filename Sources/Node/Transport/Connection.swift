@@ -55,7 +55,7 @@ internal import Wire
         /// The connection is in the shard's list of those with output to send.
         static let dirty = Flags(rawValue: 1 << 4)
         static let receivePaused = Flags(rawValue: 1 << 5)
-        /// Over `--max-connections`: its first request gets a 503.
+        /// Over its `ConnectionLimit`: its first request gets a 503.
         static let refused = Flags(rawValue: 1 << 6)
         /// A request for a stream waits until the node has loaded.
         static let awaitsLoading = Flags(rawValue: 1 << 7)

@@ -34,7 +34,7 @@ extension Shard {
 
     /// Begins to serve a socket.
     mutating func open(_ fd: Int32, listener: UInt32) {
-        guard let line = admit() else {
+        guard let line = admit(on: fd) else {
             Glibc.close(fd)
             return
         }
@@ -45,22 +45,21 @@ extension Shard {
         transport.driver.receive(line.number)
     }
 
-    /// A slot for a new connection, or nil. A connection over the node's limit is still accepted while there
-    /// are slots for such connections, so that it gets an error message.
-    mutating func admit() -> Line? {
-        let total = unsafe state.pointee.connections.add(1, ordering: .relaxed).newValue
-        let isOver = total > settings.connectionsMax
+    /// A slot for a new connection on the socket `fd`, or nil. An HTTP/2 stream has a `carrier`. A
+    /// connection over the node's limit is still accepted while there are slots for such
+    /// connections, so that it gets an error message.
+    mutating func admit(on fd: Int32, carrier: Line? = nil) -> Line? {
+        guard !acceptsNoMoreRequests, let line = transport.takeSlot() else { return turnAway() }
         // A refused connection does not count. Otherwise clients that reconnect again and again
         // would keep everybody out, even once there is room.
-        if isOver { unsafe state.pointee.connections.subtract(1, ordering: .relaxed) }
-        let mayRefuse = transport.refusedCount < settings.refusalsMax
-        guard !acceptsNoMoreRequests, !isOver || mayRefuse, let line = transport.takeSlot() else {
-            if !isOver { unsafe state.pointee.connections.subtract(1, ordering: .relaxed) }
-            figures.tally.connectionsRefused &+= 1
-            connectionEnded()
-            return nil
+        let isOver =
+            carrier?.flags.contains(.refused) == true
+            || !countConnection(line, on: fd, isStream: carrier != nil)
+        if isOver, transport.refusedCount >= settings.refusalsMax {
+            transport.giveSlot(line)
+            return turnAway()
         }
-        transport.openCount += 1
+        if carrier == nil { transport.openCount += 1 }
         // The slot may still be in a queue from its previous connection, so those flags are kept.
         let listed = line.flags.intersection([.runnable, .dirty, .corked, .awaitsFrames])
         line.open(listed)
@@ -71,12 +70,18 @@ extension Shard {
             figures.tally.connectionsRefused &+= 1
             line.flags.insert(.refused)
             line.deadlineMs = turn.nowMs + ShardSettings.refusedMs
-        } else {
+        } else if carrier == nil {
             figures.tally.connectionsAccepted &+= 1
         }
         line.timerMs = line.deadlineMs
         transport.timers.schedule(line.number, at: line.deadlineMs)
         return line
+    }
+
+    private mutating func turnAway() -> Line? {
+        figures.tally.connectionsRefused &+= 1
+        connectionEnded()
+        return nil
     }
 
     mutating func acceptStopped(_ listener: UInt32, _ result: Int32) {
@@ -108,7 +113,9 @@ extension Shard {
         guard line.state == .open else { return }
         if line.isEventStream { return settleStream(line) }
         let flags = line.flags
-        if acceptsNoMoreRequests, flags.contains(.waiting) { return close(line) }
+        // A client that is blocked in a command such as BLPOP must not take an element after its end.
+        let isBlocked = flags.contains(.waiting)
+        if isBlocked, acceptsNoMoreRequests || flags.contains(.peerEnded) { return close(line) }
         let hasOutput =
             line.firstBlock != Connection.noBlock
             || line.pendingCount > 0 || holdsEvents(line)
@@ -125,12 +132,16 @@ extension Shard {
         }
 
         let unread = line.input.count
-        if unread >= ShardSettings.inputPauseBytes {
+        if unread
+            >= (isBlocked ? ShardSettings.blockedInputBytesMax : ShardSettings.inputPauseBytes)
+        {
             if !flags.contains(.receivePaused) {
                 line.flags.insert(.receivePaused)
                 transport.pause(line)
             }
-        } else if flags.contains(.receivePaused), unread < ShardSettings.inputPauseBytes / 2 {
+        } else if flags.contains(.receivePaused),
+            isBlocked || unread < ShardSettings.inputPauseBytes / 2
+        {
             line.flags.remove(.receivePaused)
             if !flags.contains(.peerEnded) { transport.receive(line) }
         }
@@ -141,7 +152,10 @@ extension Shard {
             // `flush` sets the deadline when a send begins. Replies pending on other shards get the
             // same timeout.
             if line.firstBlock == Connection.noBlock {
-                setDeadline(line, .send, after: ShardSettings.sendStallMs)
+                let isUnwatched = isBlocked && line.flags.contains(.receivePaused)
+                setDeadline(
+                    line, .send,
+                    after: isUnwatched ? ShardSettings.blockedUnreadMs : ShardSettings.sendStallMs)
             }
         } else if !flags.contains(.refused) {
             // A refused connection keeps its first deadline, whatever it sends.
@@ -190,6 +204,7 @@ extension Shard {
         switch line.deadlineMeaning {
         case .send where awaitsAnswer(line):
             setDeadline(line, .send, after: ShardSettings.sendStallMs)
+            if line.flags.contains(.receivePaused) { _ = unblock(line, error: Self.sentTooMuch) }
         case .send, .linger: close(line)
         case .idle, .head, .body, .beat: expireSession(line)
         }
@@ -206,8 +221,6 @@ extension Shard {
         }
         guard result == 0 else { return close(line) }
         line.flags.insert(.peerEnded)
-        // The client is blocked in a command such as BLPOP, but can no longer receive the result.
-        if line.flags.contains(.waiting) { return close(line) }
         settle(line)
     }
 
@@ -245,14 +258,14 @@ extension Shard {
         dropListing(line)
         dropStream(line)
         closeSession(line)
-        transport.dropLayer(line)
         if line.flags.contains(.refused) {
             transport.refusedCount -= 1
         } else {
-            unsafe state.pointee.connections.subtract(1, ordering: .relaxed)
+            uncountConnection(line)
         }
+        if transport.hasSocket(line) { transport.openCount -= 1 }
+        transport.dropLayer(line)
         line.state = .free
-        transport.openCount -= 1
         transport.giveSlot(line)
         connectionEnded()
     }

@@ -19,9 +19,12 @@ import Synchronization
     let freePages: Pages
     var freeCount = 0
     var untouchedSlots = 0
+    /// Open sockets.
     var openCount = 0
     /// Connections over `--max-connections`, which stay open until they get their error reply.
     var refusedCount = 0
+    /// The lines that are in a reserve of their `ConnectionLimit`.
+    var reserved: [UInt32: ConnectionLimit.Reserved] = [:]
 
     var pool: BlockPool
     /// Memory for long replies.

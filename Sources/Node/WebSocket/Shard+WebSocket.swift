@@ -64,6 +64,11 @@ extension Shard {
                 "Pages of this origin may not connect: --cors-origin names those that may")
             return false
         }
+        let address = client(of: request, from: PeerAddress.of(transport.fd(of: line)))
+        guard mayListen(line, from: address.network) else {
+            replyFull(line, shape)
+            return false
+        }
         var writer = writer(line)
         figures.tally.countAnswer(.switchingProtocols)
         HTTPReplyHead.start(.switchingProtocols, keepAlive: true, date: turn.date, into: &writer)
@@ -75,9 +80,7 @@ extension Shard {
         let session = UnsafeMutablePointer<WebSocketSession>.allocate(capacity: 1)
         unsafe session.initialize(
             to: WebSocketSession(
-                purpose, serial: http.socketSerial, credential: credential,
-                address: client(
-                    of: request, from: PeerAddress.of(transport.fd(of: line))),
+                purpose, serial: http.socketSerial, credential: credential, address: address,
                 beatMs: firstBeatMs(line)))
         line.session = unsafe .webSocket(session)
         // `Connection: close` applied only to HTTP.

@@ -34,22 +34,32 @@ extension Shard {
         let keys = waitedKeys(head.facts, words).map {
             unsafe WaitingClients.WaitingKey(table: table, name: Array(words[$0]))
         }
-        // Twice the command's size is counted, which covers the names of its keys.
-        let isLong = words.packedBytes > Message.inlineBytesMax
-        if isLong { dropUnusedTexts(for: 2 * words.packedBytes) }
-        var command = unsafe CommandQueue(heldBy: isLong ? HeldBytes(countedIn: state) : nil)
-        guard command.append(head.facts, head.context, words) else {
-            callForRoom()
+        guard let held = holdForWaiting(words) else {
             return unsafe RESPTransaction.outOfRoom.withUnsafeBytes {
                 unsafe postReply($0, telling: 0, to: shard, ticket: head.ticket)
             }
         }
+        var command = CommandQueue()
+        command.append(head.facts, head.context, words)
         countWaiting(1)
         let resp = unsafe resp
         unsafe resp.pointee.waiting.add(
             WaitingClients.Client(
                 asker: shard, ticket: head.ticket, keys: keys, kind: wait.kind,
-                untilMs: wait.ms == 0 ? 0 : turn.nowMs + wait.ms, command: command))
+                untilMs: wait.ms == 0 ? 0 : turn.nowMs + wait.ms, command: command, held: held))
+        // The client may have left while its command waited for a lock.
+        askWhetherAbandoned(head.ticket, of: shard)
+    }
+
+    /// Counts what a blocked command takes on all shards: its words, the names of its keys twice,
+    /// and a queue for each key. nil: client memory is full. A short command always fits.
+    private mutating func holdForWaiting(_ words: RESPWords) -> HeldBytes? {
+        let bytes = 3 * words.packedBytes + words.count * WaitingClients.keyBytes
+        let held = unsafe HeldBytes(countedIn: state)
+        dropUnusedTexts(for: bytes)
+        if held.grow(by: bytes, isNeeded: bytes <= WaitingClients.shortBytesMax) { return held }
+        callForRoom()
+        return nil
     }
 
     /// The keys that a client waits for. The target key of a move is not one of them.
@@ -215,18 +225,22 @@ extension Shard {
                     untilMs: 0, command: nil))
             out.ok()
         case .leave:
-            guard let client = unsafe resp.pointee.waiting.remove(asker: Int(asker), ticket: ticket)
-            else { return }
-            // The client's reply slot stays reserved until it gets a reply.
-            guard client.command != nil else { return }
-            if words.count == 3 { return answerNothing(client) }
-            countWaiting(-1)
-            let refusal = Array(Self.unblocked.utf8)
-            unsafe refusal.withUnsafeBytes {
-                unsafe postReply($0, telling: 0, to: client.asker, ticket: client.ticket)
-            }
+            endWaiting(
+                ticket, of: Int(asker), error: words.count > 3 ? unsafe Array(words[3]) : nil)
         default: unsafe resp.pointee.called.append(ticket)
         }
+    }
+
+    /// Takes a client out of this shard's queues. Its reply is `error`, or else that of a timeout.
+    mutating func endWaiting(_ ticket: UInt64, of asker: Int, error: [UInt8]? = nil) {
+        let resp = unsafe resp
+        guard let client = unsafe resp.pointee.waiting.remove(asker: asker, ticket: ticket),
+            // The client's reply slot stays reserved until it gets a reply.
+            client.command != nil
+        else { return }
+        guard let error else { return answerNothing(client) }
+        countWaiting(-1)
+        unsafe error.withUnsafeBytes { unsafe postReply($0, telling: 0, to: asker, ticket: ticket) }
     }
 
     private mutating func answerNothing(_ client: WaitingClients.Client) {
@@ -261,6 +275,10 @@ extension Shard {
             let nothing = context.version == 3 ? "_\r\n" : "*-1\r\n"
             return unsafe answered(transaction, number, Array(nothing.utf8))
         }
+        guard let held = holdForWaiting(words) else {
+            return unsafe answered(transaction, number, RESPTransaction.outOfRoom)
+        }
+        unsafe transaction.pointee.heldForWaiting = held
         var parts: [RESPTransaction.Part] = []
         for place in keys {
             let shard = unsafe shard(of: words[place], in: context.table)
@@ -292,7 +310,7 @@ extension Shard {
         countWaiting(1)
         unsafe resp.pointee.parked[ticket] = ParkedCommand(
             queue: transaction.pointee.queue, shards: transaction.pointee.waitsOn,
-            untilMs: untilMs)
+            untilMs: untilMs, held: transaction.pointee.heldForWaiting)
         guard untilMs > 0 else { return }
         unsafe resp.pointee.waiting.add(
             WaitingClients.Client(
@@ -312,8 +330,11 @@ extension Shard {
     /// out.
     mutating func tendWaiting() {
         resumePaused()
-        serveWaiting()
         let resp = unsafe resp
+        if unsafe resp.pointee.waiting.hasLeaving {
+            unsafe resp.pointee.waiting.tidy(keyCount: WaitingClients.tidiedKeysPerTurn)
+        }
+        serveWaiting()
         if unsafe !resp.pointee.called.isEmpty {
             let called = unsafe resp.pointee.called
             unsafe resp.pointee.called = []
@@ -340,7 +361,9 @@ extension Shard {
             return min(due ?? endsMs, endsMs)
         }
     }
-    var wasCalled: Bool { mutating get { unsafe !resp.pointee.called.isEmpty } }
+    var hasWaitingWork: Bool {
+        mutating get { unsafe !resp.pointee.called.isEmpty || resp.pointee.waiting.hasLeaving }
+    }
 
     private mutating func tryAgain(_ ticket: UInt64) {
         let resp = unsafe resp
@@ -371,12 +394,14 @@ extension Shard {
 
     // MARK: Clients that leave
 
-    private static var unblocked: String {
-        "-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"
+    static var unblocked: String { "-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n" }
+    static var sentTooMuch: String {
+        "-UNBLOCKED a blocked client may send at most 1 MiB of further commands\r\n"
     }
 
-    /// CLIENT UNBLOCK. False: the client does not wait, or is being served.
-    mutating func unblock(_ line: Line, _ how: ClientFilter.Unblocking) -> Bool {
+    /// Ends a client's wait with `error`, or else as a timeout does. False: the client does not
+    /// wait, or is being served.
+    mutating func unblock(_ line: Line, error: String?) -> Bool {
         guard line.flags.contains(.waiting), line.lastPending != PendingReplies.none else {
             return false
         }
@@ -384,7 +409,7 @@ extension Shard {
         let ticket = mail.pending.ticket(line.lastPending)
         if target > 0 {
             sendWaitNotice(
-                .leave, ticket, how == .error ? [Array("error".utf8)] : [], to: Int(target) - 1)
+                .leave, ticket, error.map { [Array($0.utf8)] } ?? [], to: Int(target) - 1)
             return true
         }
         let resp = unsafe resp
@@ -395,8 +420,7 @@ extension Shard {
         unsafe resp.pointee.waiting.remove(asker: Self.ownClock, ticket: ticket)
         leaveLines(ticket, parked.shards)
         let version = parked.queue.entries[0].context.version
-        answerWaiting(
-            ticket, how == .error ? Self.unblocked : version == 3 ? "_\r\n" : "*-1\r\n")
+        answerWaiting(ticket, error ?? (version == 3 ? "_\r\n" : "*-1\r\n"))
         return true
     }
 

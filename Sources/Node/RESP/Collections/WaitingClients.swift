@@ -10,6 +10,11 @@ struct WaitingClients {
     struct WaitingKey: Hashable {
         var table: TableNumber
         var name: [UInt8]
+
+        func hash(into hasher: inout Hasher) {
+            hasher.combine(table)
+            unsafe name.withUnsafeBytes { unsafe hasher.combine(bytes: $0) }
+        }
     }
 
     struct Client {
@@ -24,12 +29,26 @@ struct WaitingClients {
         let untilMs: UInt64
         /// The command, if all its keys are on this shard; nil: the client's shard retries it.
         let command: CommandQueue?
+        /// The client memory for `command` and `keys`.
+        var held: HeldBytes? = nil
         /// The client's shard has been woken and has not answered yet.
         var isCalled = false
     }
 
+    /// The memory for a key besides its name: its queue, and the arrays and table slots around it.
+    static let keyBytes = 256
+    /// A blocked command that takes no more memory than this is never refused.
+    static let shortBytesMax = 8 * 1024
+    /// A client with more keys leaves its queues in a later turn, because thousands of clients may
+    /// leave at once. A turn takes about `tidiedKeysPerTurn` keys out.
+    private static let fewKeysMax = 16
+    static let tidiedKeysPerTurn = 1024
+
     private var clients: [UInt64: Client] = [:]
+    /// The clients' numbers for each key. They ascend, so a binary search finds one.
     private var lines: [WaitingKey: [UInt64]] = [:]
+    /// Clients that are gone, and whose numbers are still in `lines`.
+    private var leaving: [(number: UInt64, client: Client)] = []
     private var numbers: [Place: UInt64] = [:]
     private var nextNumber: UInt64 = 0
     /// Deadlines, the latest first, so that expired ones are removed from the end.
@@ -45,6 +64,7 @@ struct WaitingClients {
     var isEmpty: Bool { clients.isEmpty }
     var count: Int { clients.count }
     var hasChanged: Bool { !changed.isEmpty }
+    var hasLeaving: Bool { !leaving.isEmpty }
 
     subscript(number: UInt64) -> Client? { clients[number] }
 
@@ -55,18 +75,18 @@ struct WaitingClients {
             clients[number]?.isCalled = false
             return
         }
+        // Otherwise clients could come and go faster than the turns tidy up.
+        tidy(keyCount: client.keys.count)
         let number = nextNumber
         nextNumber += 1
         numbers[place] = number
         clients[number] = client
-        for key in Set(client.keys) { lines[key, default: []].append(number) }
-        guard client.untilMs > 0 else { return }
-        var (low, high) = (0, dues.count)
-        while low < high {
-            let middle = (low + high) / 2
-            if dues[middle].ms > client.untilMs { low = middle + 1 } else { high = middle }
+        for key in client.keys where lines[key]?.last != number {
+            lines[key, default: []].append(number)
         }
-        dues.insert((client.untilMs, number), at: low)
+        guard client.untilMs > 0 else { return }
+        let due = (client.untilMs, number)
+        dues.insert(due, at: dues.firstPlace { $0 <= due })
     }
 
     @discardableResult
@@ -79,14 +99,46 @@ struct WaitingClients {
     mutating func remove(_ number: UInt64) -> Client? {
         guard let client = clients.removeValue(forKey: number) else { return nil }
         numbers[Place(asker: client.asker, ticket: client.ticket)] = nil
-        for key in Set(client.keys) {
-            lines[key]?.removeAll { $0 == number }
-            if lines[key]?.isEmpty ?? false { lines[key] = nil }
-            // The element that this client was woken for may now go to another client.
-            if client.isCalled, lines[key] != nil { changed.append(key) }
+        if client.untilMs > 0 {
+            dues.remove(at: dues.firstPlace { $0 <= (client.untilMs, number) })
         }
-        if client.untilMs > 0 { dues.removeAll { $0.number == number } }
+        if client.keys.count > Self.fewKeysMax {
+            leaving.append((number, client))
+        } else {
+            leaveLines(number, client)
+        }
         return client
+    }
+
+    /// Takes clients that are gone out of their queues, until about `keyCount` keys are done.
+    mutating func tidy(keyCount: Int) {
+        var left = keyCount
+        while left > 0, let (number, client) = leaving.popLast() {
+            leaveLines(number, client)
+            left -= client.keys.count
+        }
+    }
+
+    private mutating func leaveLines(_ number: UInt64, _ client: Client) {
+        for key in client.keys {
+            guard let index = lines.index(forKey: key) else { continue }
+            Self.remove(number, from: &lines.values[index])
+            if lines.values[index].isEmpty {
+                lines.remove(at: index)
+            } else if client.isCalled {
+                // The element that this client was woken for may now go to another client.
+                changed.append(key)
+            }
+        }
+    }
+
+    private static func remove(_ number: UInt64, from line: inout [UInt64]) {
+        let place = line.firstPlace { $0 >= number }
+        // A command may name a key twice.
+        guard place < line.count, line[place] == number else { return }
+        line.remove(at: place)
+        // The clients that stay do not pay for the memory of a queue that was long.
+        if line.capacity > 8 * (line.count + 1) { line = line.map { $0 } }
     }
 
     mutating func call(_ number: UInt64) { clients[number]?.isCalled = true }
@@ -111,7 +163,6 @@ struct WaitingClients {
     /// Removes and returns the next client that has timed out.
     mutating func nextDue(at nowMs: UInt64) -> Client? {
         guard let last = dues.last, last.ms <= nowMs else { return nil }
-        dues.removeLast()
         return remove(last.number)
     }
 }
@@ -123,4 +174,18 @@ struct ParkedCommand {
     let shards: [Int]
     /// The deadline; 0: none.
     let untilMs: UInt64
+    /// The client memory for the command, and for its places in the queues of all shards.
+    let held: HeldBytes?
+}
+
+extension Array {
+    /// The first index whose element passes the test, or `count`. All later elements must pass too.
+    fileprivate func firstPlace(where passes: (Element) -> Bool) -> Int {
+        var (low, high) = (0, count)
+        while low < high {
+            let middle = (low + high) / 2
+            if passes(self[middle]) { high = middle } else { low = middle + 1 }
+        }
+        return low
+    }
 }

@@ -1,0 +1,132 @@
+import Identity
+import Machine
+import Synchronization
+
+/// The bound on a node's sockets, or on its HTTP/2 streams.
+///
+/// Anybody may take the common part, so one proxy or load generator can fill it. After it come two
+/// reserves, which addresses share fairly. A new connection starts in the reserve for requests. To
+/// listen, it must move out of there. So listeners never keep a writer out, even one of their own
+/// address, and one address never keeps the others out.
+final class ConnectionLimit: Sendable {
+    /// A connection's place in a reserve, and the address whose share pays for it.
+    struct Reserved {
+        let network: UInt64
+        let isListener: Bool
+    }
+
+    /// The client memory of an HTTP/2 stream. An idle one takes up to 1.4 KB.
+    static let streamBytes = 2048
+    /// The most HTTP/2 streams of a node. Each shard sets address space aside for all of them.
+    static let streamsMax = 1 << 20
+    /// The reserves are a twentieth and a fiftieth of the bound.
+    private static let requestsPart = 20
+    private static let listenersPart = 50
+
+    let countMax: Int
+    /// The size of both reserves together.
+    let reservedMax: Int
+    private let common = Atomic(0)
+    private let requests: Guarded<FairShares>
+    private let listeners: Guarded<FairShares>
+
+    init(countMax: Int) {
+        self.countMax = countMax
+        reservedMax = countMax / Self.requestsPart + countMax / Self.listenersPart
+        requests = Guarded(FairShares(countMax: countMax / Self.requestsPart))
+        listeners = Guarded(FairShares(countMax: countMax / Self.listenersPart))
+    }
+
+    var count: Int {
+        common.load(ordering: .relaxed) + requests.withLock { $0.count }
+            + listeners.withLock { $0.count }
+    }
+
+    /// False: the common part is full.
+    func takeCommon() -> Bool {
+        if common.add(1, ordering: .relaxed).newValue <= countMax - reservedMax { return true }
+        common.subtract(1, ordering: .relaxed)
+        return false
+    }
+
+    /// False: the reserve is full, or the address has its share. Its first place needs no share.
+    func take(_ place: Reserved, ignoresShare: Bool = false) -> Bool {
+        (place.isListener ? listeners : requests).withLock {
+            $0.take(
+                1, for: place.network, ignoresShare: ignoresShare || !$0.isHeld(by: place.network))
+        }
+    }
+
+    /// Frees a place of a reserve; nil: one of the common part.
+    func give(_ place: Reserved?) {
+        if let place {
+            (place.isListener ? listeners : requests).withLock { $0.give(1, from: place.network) }
+        } else {
+            common.subtract(1, ordering: .relaxed)
+        }
+    }
+}
+
+extension Shard {
+    /// Counts a new connection: a socket, or a stream that the socket carries. False: it is over
+    /// the limit.
+    mutating func countConnection(_ line: Line, on fd: Int32, isStream: Bool) -> Bool {
+        if !takeCommon(isStream: isStream) {
+            let peer = PeerAddress.of(fd)
+            let place = ConnectionLimit.Reserved(network: peer.network, isListener: false)
+            // A proxy names its client only in a request, and none has arrived yet.
+            let isProxy = accounts.trustedProxies.contains(peer)
+            guard limit(isStream: isStream).take(place, ignoresShare: isProxy) else { return false }
+            transport.reserved[line.number] = place
+        }
+        if isStream { unsafe state.pointee.clientMemory.hold(ConnectionLimit.streamBytes) }
+        return true
+    }
+
+    /// Undoes `countConnection`. The line must still have its layer.
+    mutating func uncountConnection(_ line: Line) {
+        let isStream = !transport.hasSocket(line)
+        let place =
+            transport.reserved.isEmpty ? nil : transport.reserved.removeValue(forKey: line.number)
+        limit(isStream: isStream).give(place)
+        if isStream { unsafe state.pointee.release(ConnectionLimit.streamBytes) }
+    }
+
+    /// Whether a connection may stay open to listen. If not, the caller refuses and ends it.
+    /// `network` is the client's, which a trusted proxy may have named.
+    mutating func mayListen(_ line: Line, from network: UInt64) -> Bool {
+        if let layer = unsafe line.layer, case .stream(_, let number) = unsafe layer.pointee.kind,
+            !mayListen(transport.line(number), from: network)
+        {
+            // A browser would keep the socket for its next attempt.
+            HTTP2Conversation.drain(transport.line(number), in: &self)
+            return false
+        }
+        guard let held = transport.reserved[line.number], !held.isListener else { return true }
+        let isStream = !transport.hasSocket(line)
+        let place =
+            takeCommon(isStream: isStream)
+            ? nil : ConnectionLimit.Reserved(network: network, isListener: true)
+        if let place, !limit(isStream: isStream).take(place) {
+            figures.tally.connectionsRefused &+= 1
+            return false
+        }
+        limit(isStream: isStream).give(held)
+        transport.reserved[line.number] = place
+        return true
+    }
+
+    /// Streams share client memory with replies and requests, so their common part may end early.
+    private mutating func takeCommon(isStream: Bool) -> Bool {
+        guard isStream else { return unsafe state.pointee.sockets.takeCommon() }
+        let bytes =
+            unsafe (state.pointee.http2Streams.reservedMax + 1) * ConnectionLimit.streamBytes
+        dropUnusedTexts(for: bytes)
+        return unsafe state.pointee.clientMemory.hasRoom(bytes)
+            && state.pointee.http2Streams.takeCommon()
+    }
+
+    private mutating func limit(isStream: Bool) -> ConnectionLimit {
+        unsafe isStream ? state.pointee.http2Streams : state.pointee.sockets
+    }
+}

@@ -1,0 +1,98 @@
+import TestClient
+import Testing
+
+/// Of 200 sockets, 186 are for anybody, 4 more for listeners, and the last 10 for requests.
+@Suite struct `A node near its limit of connections` {
+    private static let small = ["--max-connections", "200", "--shards", "2"]
+
+    /// Opens streams until one is told to come back later, and returns the open ones.
+    private func listeners(_ server: Server, _ headers: String = "") throws -> [Feed] {
+        var feeds: [Feed] = []
+        while feeds.count < 200 {
+            let feed = try Feed(try server.connect(), "/t/subscribe/k", headers)
+            if feed.head.saysClose { break }
+            feeds.append(feed)
+        }
+        return feeds
+    }
+
+    private func isServed(_ client: Client) throws -> Bool {
+        try client.ask("GET", "/health").status == 200
+    }
+
+    @Test(arguments: IODriver.allCases)
+    func `lets one address fill it with listeners, and still takes that address's writes`(
+        _ io: IODriver
+    ) throws {
+        let server = try Server.start(io: io, Self.small)
+        let feeds = try listeners(server)
+        #expect(feeds.count == 188)
+        let (writer, subscriber) = (try RESPCaller(server), try RESPCaller(server))
+        #expect(try writer.ask("SET", "k", "v") == "OK")
+        #expect(try subscriber.ask("SUBSCRIBE", "news") == "-ERR max number of clients reached")
+        #expect(subscriber.client.ending().isOver)
+        let page = try server.connect()
+        try page.send(Socket.opening("/ws"))
+        #expect(try page.reply().status == 503)
+        let other = try Feed(try Client(port: server.port, from: 2), "/t/subscribe/k")
+        #expect(!other.head.saysClose)
+        // A browser's socket does not stay behind its refused stream.
+        let browser = HTTP2Link(try server.connect())
+        #expect(try browser.ask("GET", "/t/subscribe/k").text.hasPrefix("retry:"))
+        while try browser.client.drop() > 0 {}
+        withExtendedLifetime(feeds) {}
+    }
+
+    @Test(arguments: IODriver.allCases)
+    func `refuses the address that holds most, and serves another`(_ io: IODriver) throws {
+        let server = try Server.start(io: io, Self.small)
+        for _ in 0..<2 {
+            var held: [Client] = []
+            while held.count < 200, case let client = try server.connect(), try isServed(client) {
+                held.append(client)
+            }
+            #expect(held.count == 191)
+            let other = try Client(port: server.port, from: 2)
+            #expect(try isServed(other))
+            let feed = try Feed(try Client(port: server.port, from: 3), "/t/subscribe/k")
+            #expect(!feed.head.saysClose)
+            // All places are given back, so the second round gets as many.
+            let descriptors = server.figures.descriptors
+            for client in held + [other] { client.close() }
+            feed.close()
+            #expect(becomes { server.figures.descriptors <= descriptors - 193 })
+        }
+    }
+
+    @Test func `counts the listeners behind a trusted proxy by their own networks`() throws {
+        let server = try Server.start(Self.small + ["--trusted-proxy", "127.0.0.1"])
+        let first = try listeners(server, "X-Forwarded-For: 2001:db8::1\r\n")
+        #expect(first.count == 188)
+        #expect(try listeners(server, "X-Forwarded-For: 2001:db8::2\r\n").isEmpty)
+        #expect(try listeners(server, "X-Forwarded-For: 2001:db8:0:1::1\r\n").count == 1)
+        let pool = try (0..<7).map { _ in try server.connect() }
+        #expect(try pool.allSatisfy(isServed))
+        withExtendedLifetime(first) {}
+    }
+
+    /// 1 MiB of client memory has room for 384 streams beside the blocks for short replies.
+    @Test(arguments: IODriver.allCases)
+    func `counts HTTP/2 streams as client memory, and keeps some for requests`(
+        _ io: IODriver
+    ) throws {
+        let server = try Server.start(
+            io: io, ["--max-connections", "3", "--client-memory", "1MiB", "--max-value", "64KiB"])
+        let link = HTTP2Link(try server.connect())
+        var ids: [Int32] = []
+        while ids.count < 384 {
+            let id = link.http.ask("GET", "/t/subscribe/k")
+            try #require(try link.runs { $0.replies[id]?.text.isEmpty == false })
+            _ = try link.ask("GET", "/health")
+            if link.http.replies[id]?.code != nil { break }
+            ids.append(id)
+        }
+        #expect((300...384 * 19 / 20).contains(ids.count))
+        #expect(try link.ask("POST", "/auth/a", body: "{\"secret\":\"a secret\"}").status == "200")
+        #expect(try RESPCaller(server).ask("INFO", "clients").contains("connected_clients:2\r\n"))
+    }
+}
