@@ -11,8 +11,12 @@ COPY . .
 RUN ./dev build && ./dev engine
 RUN deploy/build-image-root /image
 
-# The same Debian as the build stage, so that glibc and libstdc++ are the ones it was linked with.
+# The same Debian as the build stage, so that the shared libraries are the ones it was linked with.
 FROM debian:bookworm-slim
+# libcurl fetches the keys of --token-keys, and libpq connects to DATABASE_URL.
+RUN apt-get update && apt-get install -y --no-install-recommends \
+        libssl3 libnghttp2-14 zlib1g libzstd1 libcurl4 libpq5 ca-certificates \
+    && rm -rf /var/lib/apt/lists/*
 COPY --from=build /image/ /
 ENV NEEDLETAIL_LISTEN=0.0.0.0:6660
 ENV NEEDLETAIL_DIR=/data

@@ -78,7 +78,7 @@ let package = Package(
         .target(
             name: "Journal", dependencies: ["Invariant", "Keyspace", "CJournal", "CZstd"],
             exclude: ["README.md", "RDB/README.md"], swiftSettings: small,
-            linkerSettings: [.linkedLibrary(":libzstd.a")]),
+            linkerSettings: [.linkedLibrary("zstd")]),
         .target(
             name: "Cluster", dependencies: ["Keyspace"], exclude: ["README.md"],
             swiftSettings: strict),
@@ -92,20 +92,20 @@ let package = Package(
         .target(
             name: "Identity", dependencies: ["Invariant", "COpenSSL", "Wire"],
             exclude: ["README.md"],
-            swiftSettings: small, linkerSettings: [.linkedLibrary(":libcrypto.a")]),
+            swiftSettings: small, linkerSettings: [.linkedLibrary("crypto")]),
         .target(
             name: "TLS", dependencies: ["Invariant", "COpenSSL"], exclude: ["README.md"],
             swiftSettings: small,
             // In this order: the one needs the other.
-            linkerSettings: [.linkedLibrary(":libssl.a"), .linkedLibrary(":libcrypto.a")]),
+            linkerSettings: [.linkedLibrary("ssl"), .linkedLibrary("crypto")]),
         .target(
             name: "HTTP2", dependencies: ["Invariant", "CNghttp2"], exclude: ["README.md"],
-            swiftSettings: strict, linkerSettings: [.linkedLibrary(":libnghttp2.a")]),
+            swiftSettings: strict, linkerSettings: [.linkedLibrary("nghttp2")]),
         .target(
             name: "Compression", dependencies: ["Invariant", "CZlib", "CZstd"],
             exclude: ["README.md"],
             swiftSettings: strict,
-            linkerSettings: [.linkedLibrary(":libz.a"), .linkedLibrary(":libzstd.a")]),
+            linkerSettings: [.linkedLibrary("z"), .linkedLibrary("zstd")]),
         .target(name: "Options", exclude: ["README.md"], swiftSettings: small),
         .target(
             name: "Node",
@@ -128,16 +128,16 @@ let package = Package(
         .target(
             name: "CLI", dependencies: ["Wire", "COpenSSL"], exclude: ["README.md"],
             swiftSettings: strict,
-            linkerSettings: [.linkedLibrary(":libssl.a"), .linkedLibrary(":libcrypto.a")]),
+            linkerSettings: [.linkedLibrary("ssl"), .linkedLibrary("crypto")]),
         .executableTarget(
             name: "needletail-cli", dependencies: ["CLI", "CGlibc"], swiftSettings: strict),
         .target(
             name: "Bench", dependencies: ["Machine", "CMachine", "COpenSSL"],
             exclude: ["Load/README.md"],
             swiftSettings: strict,
-            linkerSettings: [.linkedLibrary(":libssl.a"), .linkedLibrary(":libcrypto.a")]),
+            linkerSettings: [.linkedLibrary("ssl"), .linkedLibrary("crypto")]),
         .executableTarget(
-            name: "needletail-bench", dependencies: ["Bench"], swiftSettings: strict),
+            name: "needletail-bench", dependencies: ["Bench", "CGlibc"], swiftSettings: strict),
         .executableTarget(
             name: "keyspace-bench", dependencies: ["Keyspace"], path: "Benchmarks/Keyspace",
             swiftSettings: strict),
@@ -167,9 +167,9 @@ let package = Package(
             // Optimised in debug builds too: it hears every byte of the black-box tests.
             swiftSettings: testing + [.unsafeFlags(["-O"], .when(configuration: .debug))],
             linkerSettings: [
-                .linkedLibrary(":libssl.a"), .linkedLibrary(":libcrypto.a"),
-                .linkedLibrary(":libnghttp2.a"), .linkedLibrary(":libz.a"),
-                .linkedLibrary(":libzstd.a"),
+                .linkedLibrary("ssl"), .linkedLibrary("crypto"),
+                .linkedLibrary("nghttp2"), .linkedLibrary("z"),
+                .linkedLibrary("zstd"),
             ]),
         .target(
             name: "FaultyServer", dependencies: ["Machine", "CMachine"],

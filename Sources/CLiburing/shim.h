@@ -15,6 +15,18 @@ enum {
     nt_sqe_buffer_select = 1u << IOSQE_BUFFER_SELECT_BIT,
 };
 
+// liburing states its version only from 2.4 on.
+static inline const char *nt_liburing_version(void)
+{
+#ifdef IO_URING_VERSION_MAJOR
+#define NT_QUOTE(number) #number
+#define NT_VERSION(major, minor) NT_QUOTE(major) "." NT_QUOTE(minor)
+    return NT_VERSION(IO_URING_VERSION_MAJOR, IO_URING_VERSION_MINOR);
+#else
+    return "2.3 or older";
+#endif
+}
+
 // Copies at most `max` completions out of the ring and gives their places back.
 static inline unsigned nt_ring_take(struct io_uring *ring, struct io_uring_cqe *out, unsigned max)
 {

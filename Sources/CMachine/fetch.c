@@ -57,7 +57,7 @@ static size_t take(const char *part, size_t size, size_t count, void *context) {
 static int load(struct curl *curl) {
     int flags = RTLD_NOW | RTLD_LOCAL;
 #if !__has_feature(address_sanitizer) && !__has_feature(thread_sanitizer)
-    // It has an OpenSSL of its own, which must not be mixed with the one that is linked in here.
+    // It must use the system's OpenSSL, also where this executable has a static one.
     flags |= RTLD_DEEPBIND;
 #endif
     void *library = dlopen("libcurl.so.4", flags);

@@ -50,7 +50,7 @@ enum { values_max = 8 };
 struct postgres *postgres_make(void) {
     int flags = RTLD_NOW | RTLD_LOCAL;
 #if !__has_feature(address_sanitizer) && !__has_feature(thread_sanitizer)
-    // It has an OpenSSL of its own, which must not be mixed with the one that is linked in here.
+    // It must use the system's OpenSSL, also where this executable has a static one.
     flags |= RTLD_DEEPBIND;
 #endif
     void *library = dlopen("libpq.so.5", flags);

@@ -10,6 +10,9 @@ enum Command {
         do throws(OptionsError) {
             let invocation = try Invocation.read(arguments, environment: variable)
             switch invocation {
+            case .print(OptionsText.version):
+                print(OptionsText.version + Libraries.text)
+                return 0
             case .print(let text):
                 print(text, terminator: "")
                 return 0

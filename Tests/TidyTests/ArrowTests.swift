@@ -21,7 +21,9 @@ private let arrows: [String: Set<String>] = [
         "Options", "Compression", "CConsole", "CPostgres", "CScripts",
         "Glibc", "Synchronization",
     ],
-    "needletail": ["Node", "Options", "Glibc"],
+    "needletail": [
+        "Node", "Options", "Glibc", "CLiburing", "CLua", "CNghttp2", "COpenSSL", "CZlib", "CZstd",
+    ],
     "CLI": ["Wire", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],
     "Bench": ["Machine", "COpenSSL", "CMachine", "Glibc", "Synchronization"],
