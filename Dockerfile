@@ -8,7 +8,7 @@
 FROM swift:6.3-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN ./dev build && ./dev engine
+RUN ./dev build needletail needletail-cli needletail-bench && ./dev engine
 RUN deploy/build-image-root /image
 
 # The same Debian as the build stage, so that the shared libraries are the ones it was linked with.

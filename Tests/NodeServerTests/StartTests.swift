@@ -15,6 +15,16 @@ import Testing
         #expect(version.output.hasPrefix("needletail "))
     }
 
+    @Test func `the version names each library and says how it is linked`() throws {
+        let lines = try Server.run(["--version"]).output.split(separator: "\n")
+        for start in ["OpenSSL 3.", "nghttp2 1.", "zlib 1.", "zstd 1."] {
+            #expect(lines.contains { $0.hasPrefix(start) && $0.hasSuffix("(shared)") }, "\(lines)")
+        }
+        for start in ["Lua 5.1.", "liburing 2."] {
+            #expect(lines.contains { $0.hasPrefix(start) && $0.hasSuffix("(static)") }, "\(lines)")
+        }
+    }
+
     @Test(arguments: [
         ["--nonsense"], ["--shards", "0"], ["--shards", "many"], ["--shards", "-1"],
         ["--io", "kqueue"], ["--max-value", "-1"], ["--max-value", "much"],
