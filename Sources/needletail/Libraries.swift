@@ -1,7 +1,7 @@
 import CLiburing
-import CLua
 import CNghttp2
 import COpenSSL
+import CScripts
 import CZlib
 import CZstd
 import Glibc
@@ -16,7 +16,7 @@ enum Libraries {
             line("nghttp2", nghttp2_version(0).pointee.version_str, file: "libnghttp2.so.14"),
             line("zlib", zlibVersion(), file: "libz.so.1"),
             line("zstd", ZSTD_versionString(), file: "libzstd.so.1"),
-            "\(LUA_RELEASE) (static)",
+            "\(String(cString: script_lua_release())) (static)",
             "liburing \(String(cString: nt_liburing_version())) (static)",
             curl(), postgres(),
         ]

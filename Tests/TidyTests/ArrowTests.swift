@@ -22,7 +22,8 @@ private let arrows: [String: Set<String>] = [
         "Glibc", "Synchronization",
     ],
     "needletail": [
-        "Node", "Options", "Glibc", "CLiburing", "CLua", "CNghttp2", "COpenSSL", "CZlib", "CZstd",
+        "Node", "Options", "Glibc", "CLiburing", "CNghttp2", "COpenSSL", "CScripts", "CZlib",
+        "CZstd",
     ],
     "CLI": ["Wire", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],

@@ -3,6 +3,9 @@
 #include <stddef.h>
 #include <stdint.h>
 
+// Such as "Lua 5.1.5".
+const char *script_lua_release(void);
+
 // Runs one Lua script at a time, on a stack of its own.
 //
 // `redis.call` leaves that stack with a command, and comes back to it with the reply. A script that runs
