@@ -60,7 +60,7 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
     @inlinable public var mayAdminister: Bool { isAdmin && grants == 0 }
 
     /// Whether the caller is signed in but may not administer the node.
-    public var isOrdinaryUser: Bool { isSignedIn && !mayAdminister }
+    @inlinable public var isOrdinaryUser: Bool { isSignedIn && !mayAdminister }
 
     /// A copy of this caller with additional rights.
     @inlinable public func adding(_ more: Rights) -> Asker {

@@ -119,6 +119,7 @@ extension Paths {
                 replies: [
                     .record(200, "The record."), Reply(status: 304, text: "It has not changed."),
                     .badRequest, .notReadable, .notFound,
+                    .error(413, "The value is too large to be shown as JSON."),
                 ],
                 sample: Sample(
                     "/flights/key/LH454",

@@ -5,7 +5,7 @@ import Testing
 
 @Suite("Events of long lists") struct LateEventsTests {
     @Test func `lists that are pushed to all the time take no more and more memory`() {
-        var late = LongListEvents()
+        var late = LateEvents()
         func push(_ list: UInt64, _ position: Int) {
             let isNoted = unsafe withUnsafeBytes(of: list) {
                 unsafe late.add(TableNumber(0), list, $0, CommitPosition(position))

@@ -10,6 +10,24 @@ import Testing
         return String(decoding: out.written, as: UTF8.self)
     }
 
+    @Test func `a reply stops growing when its budget is used up, and gives all of it back`() {
+        var counted = 0
+        var out = RESPWriter { bytes, isNeeded in
+            guard isNeeded || counted + bytes <= 1 << 20 else { return false }
+            counted += bytes
+            return true
+        }
+        out.ok()
+        out.countMax = .max
+        for number in 0..<500_000 { out.integer(number) }
+        let (isFull, count) = (out.isFull, out.count)
+        #expect(isFull && count < 2 << 20 && counted > 0)
+        out.dropReply(from: 5)
+        out.null()
+        let text = String(decoding: out.written, as: UTF8.self)
+        #expect(text == "+OK\r\n$-1\r\n" && counted == 0)
+    }
+
     @Test func `each protocol gets what it has a type for`() {
         func both(_ write: (inout RESPWriter) -> Void) -> [String] {
             [written(2, write), written(3, write)]

@@ -64,6 +64,7 @@ public struct ShardSet: Equatable, Sendable, BitwiseCopyable {
     public init() {}
 
     public var isEmpty: Bool { low | high == 0 }
+    public var count: Int { low.nonzeroBitCount + high.nonzeroBitCount }
 
     public func contains(_ shard: Int) -> Bool {
         (shard < 64 ? low >> UInt64(shard) : high >> UInt64(shard - 64)) & 1 != 0

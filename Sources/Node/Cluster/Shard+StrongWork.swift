@@ -96,7 +96,8 @@ extension Shard {
     ) -> StrongRequest.Reply {
         var outcome = carryOut(kept.work)
         let (owners, replicas) = (store.owners, store.peers.replicas)
-        if kept.work.kind == .get, !mayPropose(bytes: outcome.bodyCount(owners)) {
+        let isRead = kept.work.kind == .get || outcome.status == .preconditionFailed
+        if outcome.mustWait || (isRead && !mayPropose(bytes: outcome.bodyCount(owners))) {
             outcome = .error(.serviceUnavailable, Outcome.tooMuchHeld)
         }
         let body = unsafe SharedBytes(outcome.bodyCount(owners), countedIn: state) {

@@ -111,7 +111,7 @@ extension Shard {
             kind: .get, table: read.head.table, hash: read.head.hash, key: key.bytes)
         work.asker = read.head.asker
         let outcome = carryOut(work)
-        if mayAnswer(outcome) {
+        if !outcome.mustWait {
             postAnswer(outcome, to: shard, ticket: read.head.ticket)
         } else {
             waitForRoom(work, ticket: read.head.ticket, from: shard)

@@ -11,6 +11,10 @@ import Wire
     @safe enum Body {
         case none
         case record(Record)
+        /// A record whose value is too long to be shown.
+        case withoutValue(Record)
+        /// The work has changed nothing, and must wait for memory or for another turn.
+        case later
         /// Literal JSON.
         case text(StaticString)
         /// The record's value alone, as `/v1/kv` shows it.
@@ -40,6 +44,8 @@ import Wire
     /// The outcome is sent only when the write is on disk, whatever `--fsync` says: for the node's
     /// own records.
     var needsSync = false
+    /// The length of a long record's text, once it is measured; else 0.
+    var knownCount: UInt32 = 0
 
     static let tooMuchHeld: StaticString =
         "The node has no more memory for its clients just now: try again"
@@ -52,6 +58,10 @@ import Wire
         Outcome(status: status, body: .error(sentence))
     }
 
+    static var later: Outcome { Outcome(status: .serviceUnavailable, body: .later) }
+
+    var mustWait: Bool { if case .later = body { true } else { false } }
+
     static var keyNotFound: Outcome { .error(.notFound, "Key not found") }
 
     static var outOfMemory: Outcome {
@@ -63,7 +73,11 @@ import Wire
 
     func bodyCount(_ owners: OwnerNumbers) -> Int {
         switch body {
-        case .none: 0
+        case .none, .later: 0
+        case .record where knownCount > 0, .value where knownCount > 0: Int(knownCount)
+        case .withoutValue(let record):
+            unsafe RecordText.byteCount(
+                record, owner: owners.name(of: record.owner.rawValue), .tooLong)
         case .record(let record):
             unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
         case .value(let record): RecordText.byteCount(valueOf: record)
@@ -79,7 +93,10 @@ import Wire
 
     func writeBody(_ owners: OwnerNumbers, into writer: inout ByteWriter) {
         switch body {
-        case .none: break
+        case .none, .later: break
+        case .withoutValue(let record):
+            unsafe RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), .tooLong, into: &writer)
         case .record(let record):
             unsafe RecordText.write(
                 record, owner: owners.name(of: record.owner.rawValue), into: &writer)

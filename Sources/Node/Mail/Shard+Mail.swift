@@ -95,7 +95,8 @@ extension Shard {
         unsafe place.storeBytes(
             of: Message.Work(
                 work: work.kind, form: work.form, contentType: work.contentType,
-                needsSync: work.needsSync, asker: work.asker, table: work.table, hash: work.hash,
+                needsSync: work.needsSync, isHead: work.isHead, asker: work.asker,
+                table: work.table, hash: work.hash,
                 ticket: ticket,
                 ttlMs: work.ttlMs, keyCount: UInt32(work.key.count),
                 ifMatchCount: Int32(ifMatchCount), ifNoneMatchCount: Int32(ifNoneMatchCount),
@@ -113,7 +114,7 @@ extension Shard {
         if valueInline { unsafe add(work.value) }
     }
 
-    /// Keeps a read of a key of this shard until there is memory for its answer. `shard` is nil for
+    /// Keeps work on a key of this shard until there is memory for its answer. `shard` is nil for
     /// a client of this shard.
     mutating func waitForRoom(_ work: TableWork, ticket: UInt64, from shard: Int? = nil) {
         unsafe withUnsafeTemporaryAllocation(byteCount: messageBytes(work), alignment: 8) {
@@ -122,8 +123,8 @@ extension Shard {
         }
     }
 
-    /// Refuses a read that has waited too long for memory.
-    mutating func refuseRead(_ message: UnsafeRawBufferPointer, from shard: Int) {
+    /// Refuses work that has waited too long for memory.
+    mutating func refuseWork(_ message: UnsafeRawBufferPointer, from shard: Int) {
         let work = unsafe message.load(as: Message.Work.self)
         let outcome = Outcome.error(.serviceUnavailable, Outcome.tooMuchHeld)
         let head = unsafe Message.Answer(
@@ -131,6 +132,7 @@ extension Shard {
             extras: AnswerExtras(retryAfterS: 1), ticket: work.ticket, version: 0, stamp: 0,
             bodyCount: 0, long: nil)
         postAnswer(head, outcome, to: shard)
+        freeValue(of: work)
     }
 
     /// Sends an outcome to the shard that asked, now or once the write it reveals is safe. An
@@ -152,9 +154,7 @@ extension Shard {
     ) {
         let owners = store.owners
         let count = outcome.bodyCount(owners)
-        // The memory must not be refused here: a read has already checked for it, and a completed
-        // write must be reported.
-        let long = sharedText(outcome, count: count, isNeeded: true)
+        let long = sharedText(outcome, count: count)
         if target == number || store.commitPoint.mustDelay(outcome) {
             return delayAnswer(
                 head, bodyCount: count, long, revealing: outcome.position, to: target
@@ -445,14 +445,17 @@ extension Shard {
         }
         let work = unsafe TableWork(
             kind: head.work, form: head.form, contentType: head.contentType,
-            needsSync: head.needsSync, asker: head.asker, table: head.table, hash: head.hash,
+            needsSync: head.needsSync, isHead: head.isHead, asker: head.asker, table: head.table,
+            hash: head.hash,
             ttlMs: head.ttlMs,
             key: key, value: value, ifMatch: ifMatch, ifNoneMatch: ifNoneMatch)
         let outcome = carryOut(work)
-        if head.work == .get, !mayAnswer(outcome) {
-            return unsafe waitForRoom(message, from: shard)
-        }
+        if outcome.mustWait { return unsafe waitForRoom(message, from: shard) }
         postAnswer(outcome, to: shard, ticket: head.ticket)
+        freeValue(of: head)
+    }
+
+    private func freeValue(of head: Message.Work) {
         if let memory = unsafe head.valueMemory {
             unsafe memory.deallocate()
             unsafe state.pointee.release(Int(head.valueCount))

@@ -24,12 +24,11 @@ extension Shard {
     /// have `carryOutAnywhere`, and plain reads a short way of their own (`askRead`).
     ///
     /// `ticket` is called only if the outcome comes later: from another shard, after a transaction that has
-    /// locked the key, once there is memory for the reply, or once the write is durable. `withBody` is
-    /// false for a HEAD request, whose reply needs no memory. `line` is the connection of a client that may
-    /// send conditions.
+    /// locked the key, once there is memory for the reply, or once the write is durable. `line` is the
+    /// connection of a client that may send conditions.
     @inline(__always)
     mutating func submit(
-        _ work: TableWork, from line: Line? = nil, withBody: Bool = true,
+        _ work: TableWork, from line: Line? = nil,
         ticket: (inout Shard) -> UInt64
     ) -> Submitted {
         if let line, isInCluster {
@@ -57,7 +56,7 @@ extension Shard {
             return .pending
         }
         let outcome = carryOut(work)
-        if work.kind == .get, withBody, !mayAnswer(outcome) {
+        if outcome.mustWait {
             waitForRoom(work, ticket: ticket(&self))
             return .pending
         }

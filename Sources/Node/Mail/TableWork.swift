@@ -39,6 +39,8 @@ import Machine
     /// The work is a draft of a strong operation and may run again. So its usage is counted only
     /// when it is answered.
     var isDraft = false
+    /// The reply gives the length of its body, but no body.
+    var isHead = false
     var asker = Asker.nobody
     var table: TableNumber
     var hash: UInt64
@@ -79,6 +81,8 @@ struct AnswerExtras {
     var valueType: UInt16? = nil
     /// The number of the owner whose quota the reply shows; 0: it shows none.
     var quotaOwner: UInt32 = 0
+    /// For HEAD: the length of a long body that was not made.
+    var headLength: UInt32 = 0
 }
 
 /// The messages between shards. Each begins with its kind; the rest is plain data, written in
@@ -130,6 +134,7 @@ enum Message {
         var form: TableWork.Form
         var contentType: UInt16
         var needsSync: Bool
+        var isHead: Bool
         var asker: Asker
         var table: TableNumber
         var hash: UInt64

@@ -46,9 +46,7 @@ import Wire
     var isWriting = false
     /// The log position of the command's last change, which its transaction needs.
     var last: CommitPosition = 0
-    var out = RESPWriter(capacity: 4096)
-    /// The output up to this position is already in counted client memory.
-    var movedCount = 0
+    var out: RESPWriter
     let sinceMs: UInt64
     /// When the client's shard was last asked whether the client is still there.
     var askedMs: UInt64 = 0
@@ -62,8 +60,9 @@ import Wire
 
     init(
         _ head: Message.Command, _ memory: UnsafeMutableRawPointer, asker: Int, hold: UInt64,
-        _ work: Work, nowMs: UInt64
+        _ work: Work, nowMs: UInt64, countedIn state: UnsafeMutablePointer<NodeState>
     ) {
+        out = unsafe RESPWriter(capacity: 4096, countedIn: state)
         sinceMs = nowMs
         var whole = head
         whole.context.step = .whole
@@ -110,7 +109,7 @@ extension Shard {
     /// How many members a step adds to a result, or stores from it.
     private static var stepGathered: Int { 256 }
     private static var stepMembersMin: Int { 16 }
-    /// Once this much output is not counted yet, it moves to counted client memory.
+    /// Collected members are counted as client memory in steps of this size.
     private static var uncountedBytesMax: Int { 256 * 1024 }
     /// How many long commands run concurrently, slice by slice, in the order of their arrival.
     private static var concurrentMax: Int { 4 }
@@ -273,7 +272,7 @@ extension Shard {
         unsafe place.initialize(
             to: LongCommand(
                 head, memory.unsafelyUnwrapped, asker: shard, hold: hold, head.facts.longWork,
-                nowMs: turn.nowMs))
+                nowMs: turn.nowMs, countedIn: state))
         let resp = unsafe resp
         unsafe resp.pointee.longCommands.append(place)
     }
@@ -384,6 +383,7 @@ extension Shard {
             transaction: unsafe long.pointee.isWriting
                 ? long.pointee.hold : head.context.transaction)
         unsafe long.pointee.out.version = head.context.version
+        if !head.facts.takesOut { unsafe long.pointee.out.countMax = .max }
         var isDone: Bool
         var isCounted = false
         switch unsafe long.pointee.work {
@@ -431,9 +431,8 @@ extension Shard {
             isDone = true
             isCounted = true
         }
-        if !isDone, unsafe !countOutput(&long.pointee.out, &long.pointee.movedCount) {
-            isDone = true
-        }
+        unsafe long.pointee.out.countMax = 0
+        if unsafe long.pointee.out.isFull { isDone = true }
         noteUncommitted(store.logMark)
         unsafe long.pointee.last = max(long.pointee.last, store.logMark.last)
         if isDone {
@@ -442,7 +441,9 @@ extension Shard {
             if unsafe long.pointee.isWriting {
                 endWriting(unsafe long.pointee.hold, hasWritten: last > 0)
             }
-            if unsafe long.pointee.out.count > ShardSettings.copiedBytesMax {
+            if unsafe long.pointee.out.count > ShardSettings.copiedBytesMax
+                || long.pointee.out.isFull
+            {
                 unsafe settleReply(head.facts, from: 0, &long.pointee.out)
             }
             if head.ticket != 0 {
@@ -486,7 +487,6 @@ extension Shard {
         }
         unsafe long.pointee.seen = lastChanges(long)
         unsafe long.pointee.out.removeAll()
-        unsafe long.pointee.movedCount = 0
         return true
     }
 
@@ -499,19 +499,6 @@ extension Shard {
             changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ number
         }
         return changes
-    }
-
-    /// Moves a long partial reply to counted client memory. False: client memory is full, and the
-    /// reply is now an error. Only commands that change nothing write output before they are done.
-    private mutating func countOutput(_ out: inout RESPWriter, _ movedCount: inout Int) -> Bool {
-        guard out.count - movedCount > Self.uncountedBytesMax else { return true }
-        guard moveToClientMemory(&out, from: movedCount) else {
-            out.removeAll()
-            out.error(Self.outOfRoom)
-            return false
-        }
-        movedCount = out.count
-        return true
     }
 
     /// Counts the members that a command has collected as client memory. False: client memory is full,

@@ -5,7 +5,7 @@ import Wire
 /// The state that a shard needs to serve RESP. Its buffers are reused for every command.
 @safe struct RESPState: ~Copyable {
     let lookup = CommandLookup.make()
-    var out = RESPWriter()
+    var out: RESPWriter
     var arguments = RESPArguments()
     /// A buffer to build a value in, outside the arena.
     var value = ByteRoom()
@@ -81,7 +81,8 @@ import Wire
     /// Keys that changed in this turn. Collected only while some client of the node uses tracking.
     var invalidated = InvalidatedKeys()
 
-    init(shard: Int, hashing: KeyHash) {
+    init(shard: Int, hashing: KeyHash, state: UnsafeMutablePointer<NodeState>) {
+        out = unsafe RESPWriter(capacity: 16 * 1024, countedIn: state)
         nextID = UInt64(shard) + 1
         channels = Channels(hashing: hashing)
     }

@@ -3,6 +3,9 @@ import Wire
 
 /// COMMAND: the command table, in the form that clients expect.
 extension Shard {
+    /// More than there are commands and subcommands.
+    private static var namesMax: Int { 512 }
+
     mutating func commandCommand(_ words: RESPWords, into out: inout RESPWriter) {
         guard words.count > 1 else {
             out.array(CommandTable.rows.count)
@@ -15,6 +18,9 @@ extension Shard {
         }
         guard row.takes(words.count) else {
             return unsafe wrongSubcommandArity(.command, name, into: &out)
+        }
+        guard row.name == "getkeys" || words.count - 2 <= Self.namesMax else {
+            return out.error("ERR at most 512 commands are described at once")
         }
         switch row.name {
         case "count": out.integer(CommandTable.rows.count)

@@ -11,6 +11,7 @@ extension Shard {
     ) {
         countCommand(facts)
         let start = out.count
+        limitReply(facts, context, &out)
         unsafe resp.pointee.sendsOwnEvents = true
         unsafe resp.pointee.writer = context.client
         if context.step == .whole {
@@ -25,7 +26,8 @@ extension Shard {
         }
         unsafe resp.pointee.sendsOwnEvents = false
         unsafe resp.pointee.writer = 0
-        if out.count &- start > ShardSettings.copiedBytesMax {
+        out.countMax = 0
+        if out.count &- start > ShardSettings.copiedBytesMax || out.isFull {
             settleReply(facts, from: start, &out)
         }
     }

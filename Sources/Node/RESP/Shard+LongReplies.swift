@@ -26,7 +26,30 @@ struct TransactionReplies {
     let held: HeldBytes
 }
 
-/// Long RESP replies: values are sent by reference, other text moves to counted client memory. If
+extension RESPWriter {
+    /// A writer whose long output is counted as client memory.
+    init(capacity: Int, countedIn state: UnsafeMutablePointer<NodeState>) {
+        self.init(capacity: capacity) { bytes, isNeeded in
+            if !isNeeded { return unsafe state.pointee.reserve(bytes) }
+            unsafe state.pointee.clientMemory.hold(bytes)
+            return true
+        }
+    }
+}
+
+extension CommandFacts {
+    /// Whether the reply may hold values that are no longer in the store. It is never dropped.
+    @inline(__always)
+    var takesOut: Bool {
+        guard flags.contains(.write) else { return false }
+        switch command {
+        case .getex, .sort, .lmove, .rpoplpush, .blmove, .brpoplpush: return false
+        default: return true
+        }
+    }
+}
+
+/// Long RESP replies: values are sent by reference, and the writer counts all other text. If
 /// client memory is full, only the current command fails, with `-OOM`.
 extension Shard {
     static var outOfRoom: StaticString {
@@ -34,6 +57,9 @@ extension Shard {
     }
     private static var replyDropped: StaticString {
         "OOM the command was carried out, but the node's memory for its clients has no room for the reply"
+    }
+    private static var replyTooLong: StaticString {
+        "ERR the reply would be longer than 64 MiB and than twice --max-value: ask for it in parts"
     }
     /// How many values the collected replies may refer to. Further values are copied.
     private static var insertsMax: Int { 1024 }
@@ -115,48 +141,44 @@ extension Shard {
 
     /// Moves the output from `start` on to counted client memory, so that the writer can go on.
     /// False: client memory is full, and nothing has changed.
+    @discardableResult @inline(never)
     mutating func moveToClientMemory(
-        _ out: inout RESPWriter, from start: Int, isNeeded: Bool = false
+        _ out: inout RESPWriter, from start: Int, isNeeded: Bool
     ) -> Bool {
         // One byte stays in the writer, and the moved text is inserted after it.
         let first = start + 1
-        let text = unsafe UnsafeRawBufferPointer(rebasing: out.written[first...])
-        let isHeld = reserve(text.count)
-        guard isHeld || isNeeded else {
-            callForRoom()
-            return false
-        }
-        let copy = unsafe SharedBytes(text.count, countedIn: state, isCounted: isHeld) {
-            unsafe $0.write(text)
-        }
+        let count = out.count - first
+        let text: SharedBytes
+        let inserts: [RESPWriter.Insert]
         var from = 0
-        for insert in out.takeInserts(after: first) {
-            let at = insert.at - first
-            if at > from { out.insert(copy, from..<at) }
+        if count > max(first, RESPWriter.keptBytesMax) {
+            // The writer has counted the text already. A copy would need as much memory again.
+            let taken = unsafe out.takeBuffer(keeping: first)
+            text = unsafe SharedBytes(taking: taken.0, countedIn: state)
+            inserts = unsafe taken.1
+            from = first
+        } else {
+            let isHeld = reserve(count)
+            guard isHeld || isNeeded else { return false }
+            let bytes = unsafe UnsafeRawBufferPointer(rebasing: out.written[first...])
+            text = unsafe SharedBytes(count, countedIn: state, isCounted: isHeld) {
+                unsafe $0.write(bytes)
+            }
+            inserts = out.takeInserts(after: first)
+        }
+        let shift = from - first
+        for insert in inserts {
+            let at = insert.at + shift
+            if at > from { out.insert(text, from..<at) }
             out.insert(insert.value, insert.range)
             from = at
         }
-        if from < copy.count { out.insert(copy, from..<copy.count) }
+        if from < text.count { out.insert(text, from..<text.count) }
         return true
     }
 
-    /// Call between the values of a reply whose length the client controls. Once the output after
-    /// `movedCount` is long, this counts it as client memory. False: client memory is full, and the
-    /// reply that began at `start` is now an error.
-    mutating func countReply(
-        _ out: inout RESPWriter, from start: Int, _ movedCount: inout Int
-    ) -> Bool {
-        guard out.count &- movedCount > ShardSettings.copiedBytesMax else { return true }
-        guard moveToClientMemory(&out, from: movedCount) else {
-            out.replace(from: start, withError: Self.outOfRoom)
-            return false
-        }
-        movedCount = out.count
-        return true
-    }
-
-    /// Checks client memory before a command copies several members at once. One value of
-    /// `--max-value` is always allowed. False: the reply that began at `start` is now an error.
+    /// Checks client memory before a command takes several members out of the store, or copies them
+    /// outside its reply. One value of `--max-value` is always allowed. False: the reply that began at `start` is now an error.
     mutating func ensureRoomToCopy(_ bytes: Int, into out: inout RESPWriter, from start: Int)
         -> Bool
     {
@@ -178,19 +200,26 @@ extension Shard {
         return ensureRoomToCopy(bytes, into: &out, from: out.count)
     }
 
-    /// Moves a long reply to counted client memory. If that is full, the reply is dropped, unless
-    /// it holds values that the command has taken out of the store.
+    /// Lets the writer refuse the reply of a command that runs in one step, until `countMax` is
+    /// 0 again. A full writer then needs `settleReply`.
+    @inline(__always)
+    mutating func limitReply(
+        _ facts: CommandFacts, _ context: RESPContext, _ out: inout RESPWriter
+    ) {
+        if facts.takesOut { return }
+        out.countMax = context.asker.isOrdinaryUser ? settings.replyBytesMax : .max
+    }
+
+    /// Moves a long reply to counted client memory. An error replaces a reply that has no room.
     @inline(never)
     mutating func settleReply(_ facts: CommandFacts, from start: Int, _ out: inout RESPWriter) {
-        let writes = facts.flags.contains(.write)
-        let takesOut =
-            switch facts.command {
-            case .getex, .sort, .lmove, .rpoplpush, .blmove, .brpoplpush: false
-            default: writes
-            }
-        if moveToClientMemory(&out, from: start, isNeeded: takesOut) { return }
-        let mayHaveWritten = writes || facts.command.mayWriteByScript
-        out.replace(from: start, withError: mayHaveWritten ? Self.replyDropped : Self.outOfRoom)
+        if !out.isFull, moveToClientMemory(&out, from: start, isNeeded: facts.takesOut) { return }
+        let isTooLong = out.isFull && out.isTooLong
+        if !isTooLong { callForRoom() }
+        out.dropReply(from: start)
+        let mayHaveWritten = facts.flags.contains(.write) || facts.command.mayWriteByScript
+        out.error(
+            mayHaveWritten ? Self.replyDropped : isTooLong ? Self.replyTooLong : Self.outOfRoom)
     }
 
     /// The values that the output refers to, from position `start` on.

@@ -650,7 +650,7 @@ extension Shard {
     func writeBlock(_ record: Record, into out: inout RESPWriter) {
         let count = unsafe RecordBlock.headBytes + record.written.count
         out.beginBulk(count)
-        unsafe RecordBlock.write(record, to: out.room(count))
+        if let room = unsafe out.room(count) { unsafe RecordBlock.write(record, to: room) }
         out.endLine()
     }
 }

@@ -348,6 +348,9 @@ extension Shard {
     mutating func flushReplies(_ line: Line) {
         let state = unsafe resp
         guard unsafe state.pointee.out.count > 0 else { return }
+        if unsafe state.pointee.out.count > RESPWriter.keptBytesMax {
+            unsafe moveToClientMemory(&state.pointee.out, from: 0, isNeeded: true)
+        }
         let revealed = unsafe state.pointee.revealedWrite
         if store.commitPoint.waitsForDisk, store.commitPoint.mustDelay(revealed) {
             guard mail.pending.hasFree else {

@@ -55,9 +55,7 @@ extension Shard {
     mutating func getMany(_ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter) {
         let start = out.count
         out.array(words.count - 1)
-        var movedCount = out.count
         for place in 1..<words.count {
-            guard countReply(&out, from: start, &movedCount) else { return }
             let before = out.count
             switch unsafe look(words[place], context, into: &out) {
             case .refused:

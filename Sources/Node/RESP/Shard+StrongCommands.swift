@@ -209,7 +209,7 @@ extension Shard {
         _ queue: CommandQueue, _ watched: [WatchedKey]?, _ context: RESPContext,
         _ messages: inout [DraftedMessage]
     ) -> LongText {
-        var out = RESPWriter(capacity: 256)
+        var out = unsafe RESPWriter(capacity: 256, countedIn: state)
         out.version = context.version
         for one in watched ?? [] {
             let stamp = unsafe one.key.withUnsafeBytes {
@@ -251,7 +251,11 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
     ) {
+        let start = out.count
+        limitReply(facts, context, &out)
         executeWhole(facts, words, context, into: &out)
+        out.countMax = 0
+        if out.isFull { settleReply(facts, from: start, &out) }
     }
 
     private mutating func post(_ reply: LongText, to asker: Int, ticket: UInt64) {

@@ -55,6 +55,8 @@ extension Shard {
                 step = unsafe HTTP2Conversation.receive(
                     line, bytes + used, count: count - used, in: &self)
             }
+            // Once a turn has worked on a long value, the clock is read after every request.
+            if transport.room.turn == turn.number { watchShare(line) }
             line.turnBytes &-= Int32(truncatingIfNeeded: step)
             used += step
             if step == 0 { break }

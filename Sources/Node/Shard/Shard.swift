@@ -87,7 +87,9 @@ import Wire
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
         unsafe resp = .allocate(capacity: 1)
         unsafe resp.initialize(
-            to: RESPState(shard: start.number, hashing: KeyHash(seed: start.keyspace.seed)))
+            to: RESPState(
+                shard: start.number, hashing: KeyHash(seed: start.keyspace.seed), state: start.state
+            ))
         figures = unsafe Figures(shown: start.state.pointee.figures[start.number])
     }
 

@@ -26,6 +26,9 @@ import Wire
     /// Requests of one connection that may be pending on other shards.
     var pipelineDepthMax: UInt32 = 1024
     var valueBytesMax = 8 << 20
+    /// The most text that a RESP command copies into its reply in one step. Writing to new memory
+    /// takes about a millisecond for each MiB. The admin has no such limit.
+    var replyBytesMax = 64 << 20
     /// Unsent bytes that one stream may hold.
     var streamBufferBytes = 256 * 1024
     var corsOrigin = unsafe UnsafeRawBufferPointer(start: nil, count: 0)

@@ -79,6 +79,7 @@ public enum Node {
         let clientBytes = clientBytes(configuration, records: settings.memoryBytesMax)
         settings.blockPoolBytes = min(
             ShardSettings.blockPoolBytesMax, clientBytes / ShardSettings.poolsPart / shardCount)
+        settings.replyBytesMax = max(settings.replyBytesMax, 2 * settings.valueBytesMax)
         settings.refusalsMax = max(1, ShardSettings.refusalsOfNodeMax / shardCount)
         let bound = listener.address.text
         let facts = NodeFacts(

@@ -5,6 +5,7 @@ extension Message {
     /// A topic gets or loses a subscription on the sending shard. The topic's bytes follow.
     struct Listen {
         var kind = Kind.listen
+        var subscription: UInt32
         var begins: Bool
         /// The shard has no other subscription of the topic.
         var isLast: Bool

@@ -26,6 +26,8 @@ import Wire
     /// The edits to a collection, in the format of `MemberEdits`; empty if they are unknown.
     var edits = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     var editedKind = ValueKind.hash
+    /// The record's value is too long to be shown.
+    var isTooLong = false
 
     init(
         _ kind: Change.Kind, table: UnsafeRawBufferPointer, record: Record,
@@ -60,9 +62,10 @@ import Wire
         }
     }
 
-    private var leavesValueOut: Bool {
-        guard unsafe !edits.isEmpty, let record else { return false }
-        return record.valueCount >= LongListEvents.valueBytesMin
+    var detail: RecordText.Detail {
+        if isTooLong { return .tooLong }
+        guard unsafe !edits.isEmpty, let record else { return .whole }
+        return record.valueCount >= LateEvents.collectionBytesMin ? .withoutValue : .whole
     }
 
     /// Exactly how many bytes `write` writes.
@@ -79,7 +82,7 @@ import Wire
         if let record {
             unsafe count +=
                 Self.valueName.utf8CodeUnitCount
-                + RecordText.byteCount(record, owner: owner, leavesValueOut: leavesValueOut)
+                + RecordText.byteCount(record, owner: owner, detail)
         } else {
             count += Self.versionName.utf8CodeUnitCount + ByteWriter.decimalDigits(of: version)
         }
@@ -104,7 +107,7 @@ import Wire
         if let record {
             writer.write(Self.valueName)
             unsafe RecordText.write(
-                record, owner: owner, leavesValueOut: leavesValueOut, into: &writer)
+                record, owner: owner, detail, into: &writer)
         } else {
             writer.write(Self.versionName)
             writer.write(decimal: version)

@@ -32,7 +32,7 @@ import Wire
     /// of subscribed topics are recorded.
     var hasListeners = false
     var recent = RecentChanges()
-    var late = LongListEvents()
+    var late = LateEvents()
     var interest: InterestIndex
     /// Changes up to this one were delivered, or skipped because they had no subscribers.
     var deliveredSeq: UInt64 = 0

@@ -54,7 +54,10 @@ extension Shard {
                 rebasing: message[middle..<middle + Int(head.textCount)])
         }
         let frame = unsafe streams.audience.frames.make(key: key, text: text)
-        unsafe head.textMemory?.deallocate()
+        if let memory = unsafe head.textMemory {
+            unsafe memory.deallocate()
+            unsafe state.pointee.release(text.count)
+        }
         unsafe frame.pointee.kind = head.change
         unsafe frame.pointee.from = UInt16(truncatingIfNeeded: shard)
         unsafe frame.pointee.table = head.table
@@ -198,7 +201,8 @@ extension Shard {
         }
         guard unsafe isNew(stream, frame) else { return }
         let count = unsafe Int(frame.pointee.dataEnd &- frame.pointee.chunkStart) + 2
-        if unsafe canHold(stream, count) {
+        // An event without text says that the key's record has to be asked for.
+        if unsafe !FramePool.text(frame).isEmpty, unsafe canHold(stream, count) {
             unsafe push(frame, to: number)
         } else {
             unsafe markStale(frame, to: listener, number)

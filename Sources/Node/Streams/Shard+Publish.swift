@@ -9,8 +9,10 @@ import Wire
 /// after that change and before the next. So a subscriber takes every change that follows the
 /// answer, ignores those before it, and compares nothing.
 extension Shard {
-    /// The most time per turn for writing events of long lists.
+    /// The most time per turn for writing events of long values.
     private static let lateWorkNs: UInt64 = 1_000_000
+    /// The most bytes that all copies of one event may have.
+    private static let copiedBytesMax = 32 << 20
 
     /// Renders a change as text, if it has subscribers.
     mutating func publish(_ change: Change) {
@@ -23,26 +25,7 @@ extension Shard {
             _ = streams.publisher.recent.passOver()
             return
         }
-        if change.kind == .updated, change.record.kind == .list,
-            change.record.valueCount >= LongListEvents.valueBytesMin,
-            unsafe streams.publisher.late.add(change.table, hash, key, change.position)
-        {
-            _ = streams.publisher.recent.passOver()
-            return
-        }
-        let skipped =
-            unsafe streams.publisher.late.isEmpty ? nil : streams.publisher.late.take(hash, key)
-        writeEvent(change, hash, interest, skipped: skipped.map { $0.skipped + 1 } ?? 0)
-    }
-
-    private mutating func writeEvent(
-        _ change: Change, _ hash: UInt64, _ interest: InterestIndex.Interest, skipped: UInt32
-    ) {
-        let key = unsafe change.record.key
-        store.learn(change.table)
-        var text = unsafe EventText(
-            change.kind, table: tableName(change.table), record: change.record,
-            owner: store.owners.name(of: change.record.owner.rawValue), version: change.version)
+        var text = eventText(change)
         let spliced = store.keyspace.spliced
         if change.kind == .updated, change.position == spliced.position,
             change.record.kind.hasMembers
@@ -50,7 +33,57 @@ extension Shard {
             unsafe text.edits = spliced.splice.inserted
             text.editedKind = change.record.kind
         }
-        let textCount = text.byteCount
+        if change.kind == .updated, mustBeLate(change.record, text, hash),
+            unsafe streams.publisher.late.add(change.table, hash, key, change.position)
+        {
+            _ = streams.publisher.recent.passOver()
+            return
+        }
+        let skipped =
+            unsafe streams.publisher.late.isEmpty ? nil : streams.publisher.late.take(hash, key)
+        writeEvent(change, text, hash, interest, skipped: skipped.map { $0.skipped + 1 } ?? 0)
+    }
+
+    private mutating func eventText(_ change: Change) -> EventText {
+        store.learn(change.table)
+        return unsafe EventText(
+            change.kind, table: tableName(change.table), record: change.record,
+            owner: store.owners.name(of: change.record.owner.rawValue), version: change.version)
+    }
+
+    /// Whether an update is conflated with the next ones, instead of being rendered now.
+    private mutating func mustBeLate(_ record: Record, _ text: EventText, _ hash: UInt64) -> Bool {
+        if streams.publisher.recent.bytes > LateEvents.backlogBytesMax { return true }
+        if unsafe text.edits.count > LateEvents.editsBytesMax { return true }
+        // Changes alone would be of no use before the value that they change.
+        if text.detail == .withoutValue { return streams.publisher.late.contains(hash) }
+        return record.valueCount
+            >= (record.kind == .list ? LateEvents.collectionBytesMin : LateEvents.valueBytesMin)
+    }
+
+    /// Records an event. If it is long and can't be rendered now, it is recorded without text: its
+    /// subscribers then ask for the record, as slow ones do, and share one copy of it.
+    private mutating func writeEvent(
+        _ change: Change, _ text: EventText, _ hash: UInt64,
+        _ interest: InterestIndex.Interest, skipped: UInt32, mayWait: Bool = false
+    ) {
+        let key = unsafe change.record.key
+        var text = text
+        var textCount = 0
+        if change.kind == .updated, unsafe text.edits.isEmpty, change.record.mayBeLongText {
+            switch render(text, change.record, of: change.table, .exactLength, mayWait: mayWait) {
+            case .length(let count): textCount = count - LongEvent.count(0)
+            case .tooLong:
+                text.isTooLong = true
+                textCount = text.byteCount
+            case .later, .text: break
+            }
+        } else {
+            textCount = text.byteCount
+        }
+        if textCount > Message.inlineBytesMax, !mayCopy(textCount, to: interest.shards, mayWait) {
+            textCount = 0
+        }
         let memory = unsafe streams.publisher.recent.append(
             RecentChanges.Entry(
                 change.kind, stamp: change.stamp, position: change.position, hash: hash,
@@ -59,12 +92,38 @@ extension Shard {
         var writer = unsafe ByteWriter(
             memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
         unsafe writer.write(key)
-        text.write(into: &writer)
+        if textCount > 0 { return text.write(into: &writer) }
+        unsafe streams.publisher.interest.passOver(
+            change.table, hash, key, streams.publisher.recent.lastSeq)
     }
 
-    // MARK: Events of long lists
+    /// Whether there is time and memory for the copies of a long event: one here, and for each
+    /// shard with subscribers a message and a frame.
+    private mutating func mayCopy(_ count: Int, to shards: ShardSet, _ mayWait: Bool) -> Bool {
+        let bytes = count * (1 + 2 * shards.count)
+        dropUnusedTexts(for: bytes)
+        guard bytes <= Self.copiedBytesMax, unsafe state.pointee.clientMemory.hasRoom(bytes),
+            streams.publisher.recent.bytes <= LateEvents.backlogBytesMax,
+            !mayWait || !hasMadeEnoughText()
+        else { return false }
+        countRendering(count)
+        return true
+    }
 
-    /// Writes the events of long lists that changed, as far as their share of the time allows.
+    /// Renders the event of a record that has no `edits`, as a `LongEvent` if it is long.
+    private mutating func render(
+        _ text: EventText, _ record: Record, of table: TableNumber, _ wanted: Rendering,
+        mayWait: Bool
+    ) -> Rendered {
+        render(
+            text.isInitial ? .initialEvent : .event, record, of: table, wanted, mayWait: mayWait,
+            measure: { LongEvent.count(text.byteCount) },
+            write: { writer in LongEvent.write(into: &writer) { text.write(into: &$0) } })
+    }
+
+    // MARK: Events of long values
+
+    /// Writes the events of long values that changed, as far as their share of the time allows.
     private mutating func writeLateEvents() {
         guard !streams.publisher.late.isEmpty, streams.publisher.late.dueNs <= turn.startNs else {
             return
@@ -72,22 +131,22 @@ extension Shard {
         let startNs = Clock.monotonicNs()
         var nowNs = startNs
         while nowNs &- startNs < Self.lateWorkNs, let late = streams.publisher.late.takeFirst() {
-            writeEvent(late)
+            writeEvent(late, mayWait: false)
             nowNs = Clock.monotonicNs()
         }
         streams.publisher.late.pause(from: nowNs, after: nowNs &- startNs)
     }
 
-    /// Writes the pending list events of a topic now. A catch-up answer already includes their
+    /// Writes the pending events of a topic now. A catch-up answer already includes their
     /// changes, so they must come before it.
     private mutating func writeLateEvents(of topic: Topic) {
         guard !streams.publisher.late.isEmpty else { return }
         for hash in streams.publisher.late.covered(by: topic) {
-            if let late = streams.publisher.late.take(hash) { writeEvent(late) }
+            if let late = streams.publisher.late.take(hash) { writeEvent(late, mayWait: true) }
         }
     }
 
-    private mutating func writeEvent(_ late: LongListEvents.Late) {
+    private mutating func writeEvent(_ late: LateEvents.Late, mayWait: Bool) {
         unsafe late.key.withUnsafeBytes { bytes in
             let interest = unsafe streams.publisher.interest.interest(
                 in: late.table, late.hash, bytes)
@@ -98,14 +157,15 @@ extension Shard {
             else { return }
             guard interest.hasListeners else {
                 // Nobody is subscribed now, so the event is not rendered. A client that reconnects
-                // gets the current list instead.
+                // gets the current value instead.
                 let seq = streams.publisher.recent.passOver()
                 return unsafe streams.publisher.interest.passOver(late.table, late.hash, bytes, seq)
             }
             let change = Change(
                 kind: .updated, table: late.table, version: record.version, stamp: record.stamp,
                 position: late.position, record: record)
-            writeEvent(change, late.hash, interest, skipped: late.skipped)
+            let text = eventText(change)
+            writeEvent(change, text, late.hash, interest, skipped: late.skipped, mayWait: mayWait)
         }
     }
 
@@ -205,6 +265,7 @@ extension Shard {
         else { return false }
         var memory: UnsafeMutableRawPointer? = nil
         if !isInline {
+            unsafe state.pointee.clientMemory.hold(change.text.count)
             let copy = unsafe UnsafeMutableRawBufferPointer.allocate(
                 byteCount: change.text.count, alignment: 8)
             unsafe copy.copyMemory(from: change.text)
@@ -282,15 +343,18 @@ extension Shard {
         let topic = unsafe Topic(
             head.table, isKey: head.isKey, hash: head.hash,
             UnsafeRawBufferPointer(rebasing: message[start..<start + Int(head.byteCount)]))
-        listen(topic, from: shard, begins: head.begins, isLast: head.isLast)
+        listen(topic, head.subscription, from: shard, begins: head.begins, isLast: head.isLast)
     }
 
-    mutating func listen(_ topic: Topic, from shard: Int, begins: Bool, isLast: Bool) {
+    mutating func listen(
+        _ topic: Topic, _ subscription: UInt32, from shard: Int, begins: Bool, isLast: Bool
+    ) {
         let bit = shard % ShardSet.shardsMax
         if begins {
             streams.publisher.hasListeners = true
             streams.publisher.interest.add(topic, of: bit, after: streams.publisher.recent.lastSeq)
         } else {
+            endWaiting(of: subscription, from: shard)
             // If two shards share a bit, it stays set: the other one may still have subscribers.
             let mayClear = unsafe isLast && state.pointee.shardCount <= ShardSet.shardsMax
             streams.publisher.interest.remove(topic, of: bit, isLast: mayClear, at: turn.nowMs)
@@ -392,25 +456,22 @@ extension Shard {
     private mutating func add(
         _ record: Record, of table: TableNumber, isInitial: Bool, _ page: inout EventPage
     ) -> Bool {
-        let text = unsafe EventText(
+        var text = unsafe EventText(
             .updated, table: tableName(table), record: record,
             owner: store.owners.name(of: record.owner.rawValue), version: record.version,
             isInitial: isInitial)
-        let count = text.byteCount
-        guard count > Message.inlineBytesMax else {
-            unsafe page.add(record.key, seq: page.head.seq, textCount: count) {
-                text.write(into: &$0)
-            }
+        let count: Int
+        switch render(text, record, of: table, .text, mayWait: true) {
+        case .later: return false
+        case .text(let event):
+            unsafe page.add(record.key, seq: page.head.seq, event)
             return true
+        case .length(let length): count = length - LongEvent.count(0)
+        case .tooLong:
+            text.isTooLong = true
+            count = text.byteCount
         }
-        let event = sharedText(
-            isInitial ? .initialEvent : .event, record, of: table, count: LongEvent.count(count),
-            mayWait: true
-        ) { writer in
-            LongEvent.write(into: &writer) { text.write(into: &$0) }
-        }
-        guard let event else { return false }
-        unsafe page.add(record.key, seq: page.head.seq, event)
+        unsafe page.add(record.key, seq: page.head.seq, textCount: count) { text.write(into: &$0) }
         return true
     }
 

@@ -186,30 +186,35 @@ extension Shard {
                 }
                 unsafe catchUp.attach(to: subscription)
             }
-            informOwners(topic, begins: true, isLast: false)
+            informOwners(of: listener, topic, begins: true, isLast: false)
             return true
         }
     }
 
     /// Notifies a topic's shards that this shard has gained or lost a subscription.
-    private mutating func informOwners(_ topic: Topic, begins: Bool, isLast: Bool) {
+    private mutating func informOwners(
+        of listener: UInt32, _ topic: Topic, begins: Bool, isLast: Bool
+    ) {
         if topic.isKey {
             let owner = unsafe shard(of: topic.bytes, in: topic.table)
-            return informOwner(owner, topic, begins: begins, isLast: isLast)
+            return informOwner(owner, of: listener, topic, begins: begins, isLast: isLast)
         }
         for owner in unsafe 0..<state.pointee.shardCount {
-            informOwner(owner, topic, begins: begins, isLast: isLast)
+            informOwner(owner, of: listener, topic, begins: begins, isLast: isLast)
         }
     }
 
-    private mutating func informOwner(_ owner: Int, _ topic: Topic, begins: Bool, isLast: Bool) {
+    private mutating func informOwner(
+        _ owner: Int, of listener: UInt32, _ topic: Topic, begins: Bool, isLast: Bool
+    ) {
         guard owner != number else {
-            return listen(topic, from: number, begins: begins, isLast: isLast)
+            return listen(topic, listener, from: number, begins: begins, isLast: isLast)
         }
         let headCount = MemoryLayout<Message.Listen>.size
         let count = unsafe topic.bytes.count
         let head = Message.Listen(
-            begins: begins, isLast: isLast, isKey: topic.isKey, table: topic.table,
+            subscription: listener, begins: begins, isLast: isLast, isKey: topic.isKey,
+            table: topic.table,
             byteCount: UInt32(count), hash: topic.hash)
         unsafe withUnsafeTemporaryAllocation(
             byteCount: headCount + count, alignment: 8
@@ -465,7 +470,7 @@ extension Shard {
         let table = streams.audience.topics.topic(of: listener).table
         if store.tables[table].isAwaited { store.registry.listen(to: table, begins: false) }
         informOwners(
-            streams.audience.topics.topic(of: listener), begins: false,
+            of: listener, streams.audience.topics.topic(of: listener), begins: false,
             isLast: streams.audience.topics.isLast(listener))
         forgetListener(listener)
         streams.audience.topics.unsubscribe(listener)

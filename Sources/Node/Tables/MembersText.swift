@@ -10,15 +10,21 @@ enum MembersText {
     private static let memberName: StaticString = "{\"member\":"
     private static let scoreName: StaticString = ",\"score\":"
     private static let bracesCount = 2
+    /// Field names that are not UTF-8 are converted a character at a time. A hash with more bytes
+    /// of them is not measured further, and gets a length that is beyond every limit.
+    private static let looseBytesMax = 256 * 1024
 
     /// The size of the value as JSON, and whether its strings are in base64.
     static func byteCount(_ value: UnsafeRawBufferPointer) -> (count: Int, isEncoded: Bool) {
         let members = unsafe Members(value)
         let isText = isText(members)
         var count = bracesCount + max(0, members.count - 1)
+        var looseBytes = 0
         members.each(0..<members.count) { member in
             switch members.kind {
             case .hash:
+                if unsafe !UTF8Text.isValid(member.name) { looseBytes += unsafe member.name.count }
+                if looseBytes > looseBytesMax { return }
                 count += unsafe LooseText.byteCount(member.name) + 1
                 count += unsafe stringCount(member.value, isText)
             case .sortedSet:
@@ -28,7 +34,7 @@ enum MembersText {
             default: count += unsafe stringCount(member.name, isText)
             }
         }
-        return (count, !isText)
+        return (looseBytes > looseBytesMax ? Int.max / 2 : count, !isText)
     }
 
     /// Answers whether the strings are written in base64.
@@ -140,7 +146,14 @@ enum MembersText {
 
     /// JSON has no infinite numbers: they are strings.
     private static func withScore(_ score: Double, _ body: (UnsafeRawBufferPointer) -> Void) {
-        guard score.isInfinite else { return unsafe RESPNumber.text(score, body) }
+        if abs(score) < 0x1p53, score == score.rounded(.towardZero) {
+            return unsafe RESPNumber.text(score, body)
+        }
+        guard score.isInfinite else {
+            // The shortest digits that give the number back. printf takes several times as long.
+            var digits = score.description
+            return digits.withUTF8 { unsafe body(UnsafeRawBufferPointer($0)) }
+        }
         let text: StaticString = score < 0 ? "\"-inf\"" : "\"inf\""
         unsafe body(UnsafeRawBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
     }

@@ -7,6 +7,13 @@ import Wire
 ///
 /// A JSON value is copied as it was sent. A record without an owner has `"owner":null`.
 enum RecordText {
+    enum Detail {
+        case whole, withoutValue
+        /// `"too_long":true` stands in place of the value.
+        case tooLong
+    }
+
+    private static let tooLong: StaticString = "\"too_long\":true,"
     private static let valueName: StaticString = "{\"value\":"
     private static let versionName: StaticString = ",\"version\":"
     private static let versionNameAlone: StaticString = "\"version\":"
@@ -25,11 +32,12 @@ enum RecordText {
     /// Exactly how many bytes `write` writes. `owner` is the name of the record's owner, or empty
     /// if it has none.
     static func byteCount(
-        _ record: Record, owner: UnsafeRawBufferPointer, leavesValueOut: Bool = false
+        _ record: Record, owner: UnsafeRawBufferPointer, _ detail: Detail = .whole
     ) -> Int {
         var count =
-            leavesValueOut
-            ? frameCount - valueName.utf8CodeUnitCount : frameCount + valueCount(record)
+            detail == .whole
+            ? frameCount + valueCount(record) : frameCount - valueName.utf8CodeUnitCount
+        if detail == .tooLong { count += tooLong.utf8CodeUnitCount }
         count +=
             ByteWriter.decimalDigits(of: record.version)
             + ByteWriter.decimalDigits(of: UInt64(record.timestamp.magnitude))
@@ -42,14 +50,15 @@ enum RecordText {
     }
 
     static func write(
-        _ record: Record, owner: UnsafeRawBufferPointer, leavesValueOut: Bool = false,
+        _ record: Record, owner: UnsafeRawBufferPointer, _ detail: Detail = .whole,
         into writer: inout ByteWriter
     ) {
         var isEncoded = false
-        if leavesValueOut {
+        if detail != .whole {
             // The other members are unchanged, except that the opening brace replaces the first
             // comma.
             writer.write(byte: UInt8(ascii: "{"))
+            if detail == .tooLong { writer.write(tooLong) }
             writer.write(versionNameAlone)
         } else {
             writer.write(valueName)
@@ -132,11 +141,10 @@ enum RecordText {
 
     static func write(valueOf record: Record, into writer: inout ByteWriter) {
         if record.kind.isString { return unsafe writer.write(record.value) }
-        let before = writer.count
         // The size of a binary list includes the `encoding` member, which is not written here.
         // Spaces fill the gap.
-        _ = writeValue(record, into: &writer)
-        while writer.count < before + valueCount(record) { writer.write(byte: 0x20) }
+        guard writeValue(record, into: &writer) else { return }
+        for _ in 0..<encoding.utf8CodeUnitCount { writer.write(byte: 0x20) }
     }
 
     /// The size of the value, with the member `encoding` if it needs one.

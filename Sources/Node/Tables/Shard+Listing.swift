@@ -470,20 +470,28 @@ extension Shard {
     ) -> Bool {
         let keyCount = unsafe LooseText.byteCount(record.key)
         let owner = unsafe store.owners.name(of: record.owner.rawValue)
-        let recordCount = unsafe withRecords ? RecordText.byteCount(record, owner: owner) : 0
-        let isLong = recordCount > Message.inlineBytesMax
-        let long =
-            isLong
-            ? sharedText(.record, record, of: table, count: recordCount, mayWait: true) {
-                unsafe RecordText.write(record, owner: owner, into: &$0)
-            } : nil
-        if isLong, long == nil { return false }
-        let textCount = keyCount + (withRecords ? 1 : 0) + (isLong ? 0 : recordCount)
-        unsafe page.add(record.key, textCount: textCount, long) { writer in
+        var detail = RecordText.Detail.whole
+        var textCount = keyCount + (withRecords ? 1 : 0)
+        var long: SharedBytes? = nil
+        if withRecords {
+            switch render(
+                .record, record, of: table, .text, mayWait: true,
+                measure: { unsafe RecordText.byteCount(record, owner: owner) },
+                write: { unsafe RecordText.write(record, owner: owner, into: &$0) })
+            {
+            case .later: return false
+            case .text(let text): long = text
+            case .length(let count): textCount += count
+            case .tooLong:
+                detail = .tooLong
+                textCount += unsafe RecordText.byteCount(record, owner: owner, detail)
+            }
+        }
+        unsafe page.add(record.key, textCount: textCount, long) { [long, detail] writer in
             unsafe LooseText.write(record.key, into: &writer)
             guard withRecords else { return }
             writer.write(byte: UInt8(ascii: ":"))
-            if !isLong { unsafe RecordText.write(record, owner: owner, into: &writer) }
+            if long == nil { unsafe RecordText.write(record, owner: owner, detail, into: &writer) }
         }
         return true
     }

@@ -235,7 +235,7 @@ extension Shard {
                 return true
             }
             let outcome = carryOut(work)
-            if work.kind == .get, !mayAnswer(outcome) {
+            if outcome.mustWait {
                 // The answer comes as from another shard, once there is memory for it.
                 unsafe keysRequest.pointee.inFlight += 1
                 let ticket = unsafe mail.pending.ticket(
@@ -246,7 +246,7 @@ extension Shard {
             unsafe keysRequest.pointee.position = unsafe max(
                 keysRequest.pointee.position, outcome.position)
             let count = outcome.bodyCount(store.owners)
-            if work.kind == .get, let long = sharedText(outcome, count: count, isNeeded: true) {
+            if work.kind == .get, let long = sharedText(outcome, count: count) {
                 unsafe partReplied(keysRequest, slot, outcome.status, long.bytes, long)
                 return true
             }

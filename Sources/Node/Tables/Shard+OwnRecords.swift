@@ -61,10 +61,8 @@ extension Shard {
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
-        switch submit(
-            work, from: line, withBody: !shape.contains(.headOnly),
-            ticket: { $0.awaitAnswer(line, shape) })
-        {
+        work.isHead = shape.contains(.headOnly)
+        switch submit(work, from: line, ticket: { $0.awaitAnswer(line, shape) }) {
         case .done(let outcome): replyOutcome(line, shape, outcome)
         case .pending: break
         case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)

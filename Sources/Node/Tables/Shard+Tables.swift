@@ -55,11 +55,9 @@ extension Shard {
         work.needsSync = consistency == .strong
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
         addLocalRights(&work, line, request)
+        work.isHead = shape.contains(.headOnly)
 
-        switch submit(
-            work, from: line, withBody: !shape.contains(.headOnly),
-            ticket: { [shape] in $0.awaitAnswer(line, shape) })
-        {
+        switch submit(work, from: line, ticket: { [shape] in $0.awaitAnswer(line, shape) }) {
         case .done(let outcome): replyOutcome(line, shape, outcome)
         case .pending: break
         case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
@@ -133,18 +131,19 @@ extension Shard {
 
     // MARK: Doing
 
-    /// Carries out work on a key of this shard. The outcome is valid until the next work.
+    /// Carries out work on a key of this shard. The outcome is valid until the next work. If it
+    /// says `mustWait`, the caller passes the work to `waitForRoom`.
     mutating func carryOut(_ work: TableWork) -> Outcome {
+        if followsWaitingWrite(work) { return .later }
         var outcome = outcome(of: work)
         outcome.table = work.table
         if work.needsSync { outcome.needsSync = true }
         if settings.quota != nil, work.kind != .get {
             outcome.extras.quotaOwner = work.asker.principal.rawValue
         }
-        if work.form == .value {
-            showValue(&outcome, of: work)
-            if !work.isDraft { countUse(work, outcome) }
-        }
+        if work.form == .value { showValue(&outcome, of: work) }
+        if outcome.recordShown?.1.mayBeLongText == true { render(&outcome, of: work) }
+        if work.form == .value, !work.isDraft, !outcome.mustWait { countUse(work, outcome) }
         return outcome
     }
 
@@ -188,6 +187,7 @@ extension Shard {
             guard let record else { return .keyNotFound }
             // The reply contains the whole value, not only what the patch changes.
             if let refusal = readRefusal(work, record) { return refusal }
+            guard mayPatch(record, work) else { return .later }
             command.expiry = work.ttlMs > 0 ? command.expiry : .keep
             return unsafe patch(command, record, work.value)
         }
@@ -315,6 +315,7 @@ extension Shard {
                 .conflict, "The value is not an object, so it can't be patched: replace it with PUT"
             )
         }
+        if record.mayBeLongText { countRendering(record.valueCount) }
         let most = unsafe JSONMergePatch.countMax(patch: patch, target: record.value)
         let room = UnsafeMutableRawBufferPointer.allocate(byteCount: most, alignment: 8)
         defer { unsafe room.deallocate() }
@@ -390,7 +391,7 @@ extension Shard {
         }
         commit(line, writer)
         let isSent: Bool
-        if let long = sharedText(outcome, count: count, isNeeded: true) {
+        if let long = sharedText(outcome, count: count) {
             isSent = append(line, long, shape, outcome.extras)
         } else {
             let body = UnsafeMutableRawBufferPointer.allocate(byteCount: count, alignment: 8)
@@ -450,6 +451,7 @@ extension Shard {
         tag: (version: UInt64, stamp: Stamp)?, _ extras: AnswerExtras, count: Int
     ) -> ByteWriter {
         var writer: ByteWriter
+        let count = count &+ Int(extras.headLength)
         let isCoded = extras.isCompressible && shape.coding != .identity && status == .ok
         if let type = extras.valueType {
             writer = beginValue(line, shape, status, type: type, count: count)

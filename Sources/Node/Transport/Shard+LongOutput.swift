@@ -176,30 +176,31 @@ extension Shard {
 
     /// Whether this turn has used up its budget for rendering long values. Requests that can wait
     /// are then postponed, so that the turn stays short for other clients.
-    private mutating func hasMadeEnoughText() -> Bool {
-        if transport.room.turn != turn.number {
-            transport.room.turn = turn.number
-            transport.room.bytesMade = 0
-        }
-        guard transport.room.bytesMade >= ShardSettings.longBytesPerTurn else { return false }
+    mutating func hasMadeEnoughText() -> Bool {
+        guard transport.room.turn == turn.number,
+            transport.room.bytesMade >= ShardSettings.longBytesPerTurn
+        else { return false }
         transport.room.retryMs = turn.nowMs
         return true
     }
 
-    /// The text of a long record: the copy that is being sent to other clients, or a new one. Nil:
-    /// client memory is used up, or `mayWait` is set and this turn's budget for long text is used
-    /// up.
-    mutating func sharedText(
-        _ form: SharedTexts.Form, _ record: Record, of table: TableNumber, count: Int,
-        isNeeded: Bool = false,
-        mayWait: Bool = false, _ write: (inout ByteWriter) -> Void
-    ) -> SharedBytes? {
-        let name = unsafe SharedTexts.Name(
-            form: form, table: table, hash: store.keyspace.hashing.hash(table, record.key),
-            stamp: record.revision)
-        return sharedText(name, count: count, isNeeded: isNeeded, mayWait: mayWait, write)
+    /// Charges work on a long value to this turn.
+    mutating func countRendering(_ bytes: Int) {
+        if transport.room.turn != turn.number { transport.room.bytesMade = 0 }
+        transport.room.turn = turn.number
+        transport.room.bytesMade += bytes
     }
 
+    mutating func textName(
+        _ form: SharedTexts.Form, _ record: Record, of table: TableNumber
+    ) -> SharedTexts.Name {
+        unsafe SharedTexts.Name(
+            form: form, table: table, hash: store.keyspace.hashing.hash(table, record.key),
+            stamp: record.revision)
+    }
+
+    /// A long text: the copy that is being sent to other clients, or a new one. Nil: client memory
+    /// is used up, or `mayWait` is set and this turn's budget for long text is used up.
     mutating func sharedText(
         _ name: SharedTexts.Name, count: Int, isNeeded: Bool = false, mayWait: Bool = false,
         _ write: (inout ByteWriter) -> Void
@@ -214,43 +215,27 @@ extension Shard {
             made = unsafe SharedBytes(count, countedIn: state, write)
         }
         guard let made else { return nil }
-        transport.room.bytesMade += count
+        countRendering(count)
         transport.room.texts.add(name, made, nowMs: turn.nowMs)
         return made
     }
 
-    /// The JSON of an outcome that is too long for a message or a block. Nil if it is short, or if
-    /// there is no memory for it now.
-    mutating func sharedText(_ outcome: Outcome, count: Int, isNeeded: Bool) -> SharedBytes? {
+    /// The JSON of an outcome's record; nil if it fits a message or a block. `carryOut` has checked
+    /// the memory for it.
+    mutating func sharedText(_ outcome: Outcome, count: Int) -> SharedBytes? {
         guard count > Message.inlineBytesMax, let (form, record) = outcome.recordShown else {
             return nil
         }
-        let owners = store.owners
-        return sharedText(
-            form, record, of: outcome.table, count: count, isNeeded: isNeeded,
-            mayWait: !isNeeded
-        ) {
+        let (name, owners) = (textName(form, record, of: outcome.table), store.owners)
+        return sharedText(name, count: count, isNeeded: true) {
             outcome.writeBody(owners, into: &$0)
         }
-    }
-
-    /// The longest escape is `\u0000`.
-    private static var longestEscape: Int { 6 }
-
-    /// Whether the reply to a read can be made now: client memory has room, and this turn has not made too
-    /// much long text.
-    mutating func mayAnswer(_ outcome: Outcome) -> Bool {
-        guard let (_, record) = outcome.recordShown,
-            record.valueCount > Message.inlineBytesMax / Self.longestEscape
-        else { return true }
-        let count = outcome.bodyCount(store.owners)
-        return count <= Message.inlineBytesMax
-            || sharedText(outcome, count: count, isNeeded: false) != nil
     }
 }
 
 extension Outcome {
-    fileprivate var recordShown: (SharedTexts.Form, Record)? {
+    @inline(__always)
+    var recordShown: (SharedTexts.Form, Record)? {
         switch body {
         case .record(let record): (.record, record)
         case .value(let record): (.value, record)

@@ -5,8 +5,8 @@ import Wire
 
 /// Handles the exhaustion of client memory.
 ///
-/// A read of a long value waits a few seconds and is then refused with 503. A stream waits for its
-/// first record without a limit. Meanwhile connections with long replies that have stopped reading
+/// A request for a long value waits a few seconds and is then refused with 503. A stream waits for
+/// its first record until its client leaves. Meanwhile connections with long replies that have stopped reading
 /// are closed, the one that has been stuck the longest first.
 extension Shard {
     /// A message about a key of this shard that can't be answered yet.
@@ -14,6 +14,13 @@ extension Shard {
         let message: UnsafeMutableRawBufferPointer
         let from: Int
         let sinceMs: UInt64
+
+        /// The hash of the key, if the message is a write.
+        var writtenKey: UInt64? {
+            guard unsafe message.load(as: Message.Kind.self) == .work else { return nil }
+            let head = unsafe message.load(as: Message.Work.self)
+            return head.work == .get ? nil : head.hash
+        }
     }
 
     /// Keeps a message until there is memory for its answer.
@@ -26,6 +33,37 @@ extension Shard {
         transport.room.waiters.append(
             unsafe RoomWaiter(
                 message: copy, from: shard, sinceMs: transport.room.resumedSinceMs ?? turn.nowMs))
+        if let key = transport.room.waiters.last?.writtenKey {
+            transport.room.waitingWrites.insert(key)
+        }
+    }
+
+    /// Whether new work must queue behind a write of its key, so that a pipeline keeps its order.
+    @inline(__always)
+    mutating func followsWaitingWrite(_ work: TableWork) -> Bool {
+        !transport.room.waitingWrites.isEmpty && transport.room.resumedSinceMs == nil
+            && !work.isDraft && transport.room.waitingWrites.contains(work.hash)
+    }
+
+    /// Drops the waiting requests of a subscription that has ended, before they are tried again.
+    mutating func endWaiting(of subscription: UInt32, from shard: Int) {
+        guard !transport.room.waiters.isEmpty else { return }
+        transport.room.ended[.init(shard: shard, number: subscription)] =
+            transport.room.waiters.count
+    }
+
+    private mutating func dropEndedWaiters() {
+        let (ended, waiters) = (transport.room.ended, transport.room.waiters)
+        guard !ended.isEmpty else { return }
+        transport.room.ended = [:]
+        transport.room.waiters = waiters.enumerated().compactMap { place, waiter in
+            guard unsafe waiter.message.load(as: Message.Kind.self) == .ask,
+                case let number = unsafe waiter.message.load(as: Message.Ask.self).subscription,
+                place < ended[.init(shard: waiter.from, number: number)] ?? 0
+            else { return waiter }
+            unsafe waiter.message.deallocate()
+            return nil
+        }
     }
 
     /// Tries the waiting messages again, in order, until one finds no memory.
@@ -34,7 +72,8 @@ extension Shard {
         transport.room.retryMs = turn.nowMs + ShardSettings.roomRetryMs
         // The first waiting request may generate long text even if this turn's budget is used up.
         transport.room.bytesMade = 0
-        refuseLateReads()
+        dropEndedWaiters()
+        refuseLateWork()
         let waiters = transport.room.waiters
         transport.room.waiters = []
         var tried = 0
@@ -47,11 +86,14 @@ extension Shard {
             unsafe waiter.message.deallocate()
         }
         transport.room.waiters += waiters[tried...]
+        if !transport.room.waitingWrites.isEmpty {
+            transport.room.waitingWrites = Set(transport.room.waiters.compactMap(\.writtenKey))
+        }
     }
 
-    /// Refuses the reads that have waited for too long, wherever they are in the queue: a stream in
+    /// Refuses the requests that have waited for too long, wherever they are in the queue: a stream in
     /// front of them may wait without a limit.
-    private mutating func refuseLateReads() {
+    private mutating func refuseLateWork() {
         let now = turn.nowMs
         func isLate(_ waiter: RoomWaiter) -> Bool {
             unsafe now >= waiter.sinceMs + ShardSettings.roomWaitMs
@@ -61,7 +103,7 @@ extension Shard {
         guard !late.isEmpty else { return }
         transport.room.waiters.removeAll(where: isLate)
         for waiter in late {
-            unsafe refuseRead(UnsafeRawBufferPointer(waiter.message), from: waiter.from)
+            unsafe refuseWork(UnsafeRawBufferPointer(waiter.message), from: waiter.from)
             unsafe waiter.message.deallocate()
         }
     }

@@ -36,6 +36,14 @@ import Wire
         unsafe self.state = unsafe state
     }
 
+    /// Takes over allocated bytes, and counts them even if there is no room.
+    init(taking bytes: UnsafeRawBufferPointer, countedIn state: UnsafeMutablePointer<NodeState>) {
+        unsafe state.pointee.clientMemory.hold(bytes.count)
+        unsafe self.bytes = unsafe bytes
+        form = .bytes
+        unsafe self.state = unsafe state
+    }
+
     /// Makes the bytes and counts them in `ClientMemory`. Nil: client memory is used up.
     static func make(
         _ count: Int, _ form: Form = .bytes, countedIn state: UnsafeMutablePointer<NodeState>,

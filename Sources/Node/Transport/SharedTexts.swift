@@ -32,11 +32,24 @@ import Keyspace
     static let keptMs: UInt64 = 50
 
     private var texts: [(name: Name, bytes: SharedBytes)] = []
+    /// The lengths of recent texts, also of those that were only measured.
+    private var lengths = [(name: Name, count: Int)?](repeating: nil, count: 64)
     private(set) var dueMs: UInt64 = 0
 
     var isEmpty: Bool { texts.isEmpty }
 
     func find(_ name: Name) -> SharedBytes? { texts.first { $0.name == name }?.bytes }
+
+    func length(of name: Name) -> Int? {
+        guard let known = lengths[place(of: name)], known.name == name else { return nil }
+        return known.count
+    }
+
+    mutating func note(length: Int, of name: Name) { lengths[place(of: name)] = (name, length) }
+
+    private func place(of name: Name) -> Int {
+        Int((name.hash &+ UInt64(name.form.rawValue)) % UInt64(lengths.count))
+    }
 
     mutating func add(_ name: Name, _ bytes: SharedBytes, nowMs: UInt64) {
         // Many long writes in a moment must not fill the memory for clients with their replies.

@@ -293,7 +293,7 @@ extension Shard {
                     id: id, status: outcome.status,
                     body: UnsafeRawBufferPointer(writer.written)))
         }
-        if let long = sharedText(outcome, count: count, isNeeded: true) {
+        if let long = sharedText(outcome, count: count) {
             return unsafe send(
                 line, SocketAnswer(id: id, status: outcome.status, body: long.bytes), long)
         }

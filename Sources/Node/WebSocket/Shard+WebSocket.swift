@@ -147,6 +147,7 @@ extension Shard {
             return 0
         }
         line.turnRequests &-= 1
+        if line.turnRequests & (Self.clockedRequests / 4 - 1) == 0 { watchShare(line) }
         unsafe session.pointee.ending.noteActivity()
         unsafe session.pointee.beatMs = turn.nowMs + settings.heartbeatMs
         switch step {

@@ -48,8 +48,10 @@ public enum JSONString {
         while true {
             at = unsafe nextEscaped(in: text, from: at)
             guard at < text.count else { return count }
-            count += unsafe shortEscape(text[at]) == 0 ? 5 : 1
-            at += 1
+            // Escapes come in crowds, and a search for each of them costs more than this loop.
+            let end = min(at + 16, text.count)
+            for place in at..<end { count &+= unsafe extraCount(text[place]) }
+            at = end
         }
     }
 
@@ -112,6 +114,15 @@ public enum JSONString {
             at += 1
         }
         return at
+    }
+
+    /// How many bytes longer than one the encoded byte is. It has no branches to mispredict.
+    @inline(__always)
+    private static func extraCount(_ byte: UInt8) -> Int {
+        // One bit for each of \b, \t, \n, \f and \r.
+        let isShort = Int(UInt32(0x3700) &>> UInt32(byte) & 1)
+        let control = (byte < 0x20 ? 1 : 0) &* (5 &- 4 &* isShort)
+        return control &+ (byte == 0x22 ? 1 : 0) &+ (byte == 0x5C ? 1 : 0)
     }
 
     /// The letter after the backslash of the two-character form; 0 where there is none.

@@ -5,17 +5,33 @@ import Invariant
 ///
 /// RESP2 clients get RESP3 types as Redis sends them: a map as a flat array, a set as an array, a
 /// double as text, and null as a null string or a null array.
+///
+/// The writer counts the memory of long output itself, so no command has to. If it is refused
+/// memory, it is *full*: it ignores all writes until `dropReply`.
 @safe
 public struct RESPWriter: ~Copyable {
     /// 2 or 3: what the client asked for with HELLO.
     public var version: UInt8 = 2
     private var base: UnsafeMutablePointer<UInt8>
     private var capacity: Int
+    /// The capacity, or -1 while the writer is full.
+    private var limit: Int
+    private let budget: Budget?
+    /// The writer becomes full if its output would pass this length, or its budget has no room.
+    /// 0: it never does, and its memory is counted even beyond the budget.
+    public var countMax = 0
+    /// Whether it was `countMax` that last made the writer full.
+    public private(set) var isTooLong = false
     public private(set) var count = 0
     /// Long values that the replies include by reference.
     public private(set) var inserts: [Insert] = []
     /// The most memory kept for later replies. After a longer reply the excess is freed.
-    private static let keptBytesMax = 256 * 1024
+    /// Only the excess is counted.
+    public static var keptBytesMax: Int { 256 * 1024 }
+
+    /// Counts more bytes, or fewer if the number is negative. False: there is no room, and they are
+    /// not needed.
+    public typealias Budget = (_ bytes: Int, _ isNeeded: Bool) -> Bool
 
     /// A value to send after the first `at` written bytes. It is opaque to the writer.
     public struct Insert {
@@ -24,12 +40,22 @@ public struct RESPWriter: ~Copyable {
         public let range: Range<Int>
     }
 
-    public init(capacity: Int = 16 * 1024) {
-        self.capacity = capacity
-        unsafe base = .allocate(capacity: capacity)
+    public init(capacity: Int = 16 * 1024, budget: Budget? = nil) {
+        self.capacity = min(capacity, Self.keptBytesMax)
+        limit = self.capacity
+        self.budget = budget
+        unsafe base = .allocate(capacity: self.capacity)
     }
 
-    deinit { unsafe base.deallocate() }
+    deinit {
+        if capacity > Self.keptBytesMax { _ = budget?(Self.keptBytesMax - capacity, true) }
+        unsafe base.deallocate()
+    }
+
+    public var isFull: Bool { limit < 0 }
+
+    /// The memory that the budget has counted.
+    public var countedBytes: Int { max(0, capacity - Self.keptBytesMax) }
 
     /// The written bytes. Valid until the next write.
     public var written: UnsafeRawBufferPointer {
@@ -49,11 +75,33 @@ public struct RESPWriter: ~Copyable {
         invariant(count <= self.count, "a writer rewound forwards")
         self.count = count
         if !inserts.isEmpty { inserts.removeAll { $0.at > count } }
+        if capacity > Self.keptBytesMax, count < capacity / 4 { shrink() }
+    }
+
+    /// Forgets the reply that began at `start`. A full writer takes writes again.
+    public mutating func dropReply(from start: Int) {
+        limit = capacity
+        rewind(to: start)
+    }
+
+    /// Hands over all written bytes without a copy. The caller counts and frees them. The writer
+    /// keeps the first `kept` bytes, and returns the inserts after them.
+    public mutating func takeBuffer(keeping kept: Int) -> (UnsafeRawBufferPointer, [Insert]) {
+        let fitted = unsafe realloc(base, count) ?? UnsafeMutableRawPointer(base)
+        let all = unsafe UnsafeRawBufferPointer(start: fitted, count: count)
+        let before = countedBytes
+        capacity = max(kept, Self.keptBytesMax)
+        limit = capacity
+        unsafe base = .allocate(capacity: capacity)
+        unsafe memcpy(base, fitted, kept)
+        _ = budget?(countedBytes - before, true)
+        return unsafe (all, takeInserts(after: kept))
     }
 
     /// Appends a value by reference. Part of the same reply must be written first, so that `rewind`
     /// can tell which reply the value belongs to.
     public mutating func insert(_ value: AnyObject, _ range: Range<Int>) {
+        if isFull { return }
         inserts.append(Insert(at: count, value: value, range: range))
     }
 
@@ -82,7 +130,7 @@ public struct RESPWriter: ~Copyable {
     @inline(__always)
     public mutating func simple(_ text: StaticString) {
         let size = text.utf8CodeUnitCount
-        let room = unsafe reserve(size + 3)
+        guard let room = unsafe reserve(size + 3) else { return }
         unsafe room[0] = UInt8(ascii: "+")
         unsafe memcpy(room + 1, text.utf8Start, size)
         unsafe room[size + 1] = 0x0D
@@ -100,18 +148,19 @@ public struct RESPWriter: ~Copyable {
 
     /// Begins an error that is written in parts. `endLine` ends it.
     public mutating func begin(error text: StaticString) {
-        unsafe reserve(1)[0] = UInt8(ascii: "-")
+        add(byte: UInt8(ascii: "-"))
         add(text)
     }
 
     public mutating func add(_ text: StaticString) {
         let size = text.utf8CodeUnitCount
-        unsafe memcpy(reserve(size), text.utf8Start, size)
+        guard let room = unsafe reserve(size) else { return }
+        unsafe memcpy(room, text.utf8Start, size)
     }
 
     public mutating func add(_ bytes: UnsafeRawBufferPointer) {
-        guard let start = bytes.baseAddress else { return }
-        unsafe memcpy(reserve(bytes.count), start, bytes.count)
+        guard let start = bytes.baseAddress, let room = unsafe reserve(bytes.count) else { return }
+        unsafe memcpy(room, start, bytes.count)
     }
 
     public mutating func add(_ text: String) {
@@ -119,7 +168,9 @@ public struct RESPWriter: ~Copyable {
         text.withUTF8 { utf8 in unsafe add(UnsafeRawBufferPointer(utf8)) }
     }
 
-    public mutating func add(byte: UInt8) { unsafe reserve(1)[0] = byte }
+    public mutating func add(byte: UInt8) {
+        if let room = unsafe reserve(1) { unsafe room[0] = byte }
+    }
 
     /// Adds a byte from a client to the line. CR, LF and NUL are replaced by a space.
     public mutating func addPrintable(_ byte: UInt8) {
@@ -133,15 +184,15 @@ public struct RESPWriter: ~Copyable {
     public mutating func add(decimal number: Int64) {
         if number < 0 { add(byte: UInt8(ascii: "-")) }
         let before = count
-        var writer = unsafe ByteWriter(
-            reserve(Self.headBytesMax), capacity: Self.headBytesMax)
+        guard let room = unsafe reserve(Self.headBytesMax) else { return }
+        var writer = unsafe ByteWriter(room, capacity: Self.headBytesMax)
         writer.write(decimal: number.magnitude)
         count = before + writer.count
     }
 
     @inline(__always)
     public mutating func endLine() {
-        let room = unsafe reserve(2)
+        guard let room = unsafe reserve(2) else { return }
         unsafe room[0] = 0x0D
         unsafe room[1] = 0x0A
     }
@@ -160,9 +211,9 @@ public struct RESPWriter: ~Copyable {
     public mutating func bulk(_ bytes: UnsafeRawBufferPointer) {
         let size = bytes.count
         let before = count
-        let head = unsafe Self.writeHead(
-            UInt8(ascii: "$"), UInt64(size), to: reserve(size + 2 + Self.headBytesMax))
-        let room = unsafe base + before + head
+        guard let place = unsafe reserve(size + 2 + Self.headBytesMax) else { return }
+        let head = unsafe Self.writeHead(UInt8(ascii: "$"), UInt64(size), to: place)
+        let room = unsafe place + head
         if let start = bytes.baseAddress { unsafe memcpy(room, start, size) }
         unsafe room[size] = 0x0D
         unsafe room[size + 1] = 0x0A
@@ -189,10 +240,11 @@ public struct RESPWriter: ~Copyable {
     /// The head of a bulk string. Write exactly `size` bytes next, with `room`.
     public mutating func beginBulk(_ size: Int) { head(UInt8(ascii: "$"), Int64(size)) }
 
-    /// Appends `size` bytes, which the caller must fill at once.
+    /// Appends `size` bytes, which the caller must fill at once. Nil: the writer is full.
     @unsafe
-    public mutating func room(_ size: Int) -> UnsafeMutableRawBufferPointer {
-        unsafe UnsafeMutableRawBufferPointer(start: reserve(size), count: size)
+    public mutating func room(_ size: Int) -> UnsafeMutableRawBufferPointer? {
+        guard let room = unsafe reserve(size) else { return nil }
+        return unsafe UnsafeMutableRawBufferPointer(start: room, count: size)
     }
 
     /// Writes a null: `_` in RESP3, a null bulk string in RESP2.
@@ -261,7 +313,8 @@ public struct RESPWriter: ~Copyable {
         array(2)
         let digits = ByteWriter.decimalDigits(of: cursor)
         head(UInt8(ascii: "$"), Int64(digits))
-        var writer = unsafe ByteWriter(reserve(digits), capacity: digits)
+        guard let room = unsafe reserve(digits) else { return }
+        var writer = unsafe ByteWriter(room, capacity: digits)
         writer.write(decimal: cursor)
         endLine()
         array(count)
@@ -291,7 +344,7 @@ public struct RESPWriter: ~Copyable {
     @inline(__always)
     private mutating func head(_ mark: UInt8, _ number: Int64) {
         if number >= 0, number < 10 {
-            let room = unsafe reserve(4)
+            guard let room = unsafe reserve(4) else { return }
             unsafe room[0] = mark
             unsafe room[1] = 0x30 &+ UInt8(truncatingIfNeeded: number)
             unsafe room[2] = 0x0D
@@ -304,7 +357,8 @@ public struct RESPWriter: ~Copyable {
             return endLine()
         }
         let before = count
-        count = unsafe before + Self.writeHead(mark, UInt64(number), to: reserve(Self.headBytesMax))
+        guard let room = unsafe reserve(Self.headBytesMax) else { return }
+        count = unsafe before + Self.writeHead(mark, UInt64(number), to: room)
     }
 
     /// Room for the type byte, the digits and CRLF, plus the extra bytes that are stored together
@@ -324,28 +378,45 @@ public struct RESPWriter: ~Copyable {
         return writer.count
     }
 
+    /// Nil: the writer is full.
     @inline(__always)
-    private mutating func reserve(_ size: Int) -> UnsafeMutablePointer<UInt8> {
-        if size > capacity - count { grow(size) }
+    private mutating func reserve(_ size: Int) -> UnsafeMutablePointer<UInt8>? {
+        if size > limit &- count, !grow(size) { return nil }
         let room = unsafe base + count
         count += size
         return unsafe room
     }
 
     @inline(never)
-    private mutating func grow(_ size: Int) {
-        capacity = max(capacity * 2, count + size)
-        // For a long reply, `realloc` remaps the pages instead of copying them.
-        guard let larger = unsafe realloc(base, capacity) else {
-            fatalError("no memory for a reply of \(capacity) bytes")
+    private mutating func grow(_ size: Int) -> Bool {
+        if isFull { return false }
+        // Spare capacity is counted too, so a large buffer grows in small steps.
+        let step = capacity < Self.keptBytesMax ? capacity : capacity / 8
+        let wanted = max(capacity + step, count + size)
+        let more = max(0, wanted - Self.keptBytesMax) - countedBytes
+        isTooLong = countMax > 0 && count + size > countMax
+        guard !isTooLong, more == 0 || budget?(more, countMax == 0) != false else {
+            limit = -1
+            return false
         }
-        unsafe base = larger.assumingMemoryBound(to: UInt8.self)
+        resize(to: wanted)
+        return true
     }
 
     @inline(never)
     private mutating func shrink() {
-        unsafe base.deallocate()
-        capacity = RESPWriter.keptBytesMax
-        unsafe base = .allocate(capacity: capacity)
+        let before = countedBytes
+        resize(to: max(count, Self.keptBytesMax))
+        _ = budget?(countedBytes - before, true)
+    }
+
+    private mutating func resize(to wanted: Int) {
+        // For a long reply, `realloc` remaps the pages instead of copying them.
+        guard let resized = unsafe realloc(base, wanted) else {
+            fatalError("no memory for a reply of \(wanted) bytes")
+        }
+        unsafe base = resized.assumingMemoryBound(to: UInt8.self)
+        capacity = wanted
+        if !isFull { limit = wanted }
     }
 }

@@ -120,17 +120,15 @@ struct MembersWalk {
 }
 
 extension Shard {
-    /// Runs the whole command at once. A long reply is counted as client memory while it grows.
+    /// Runs the whole command at once. It stops early if its reply finds no room.
     mutating func walkMembers(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
     ) {
         var walk = MembersWalk()
         walk.limitsBytes = !facts.flags.contains(.write)
-        let start = out.count
-        var movedCount = start
         while !continueWalk(&walk, facts, words, context, into: &out) {
-            guard walk.limitsBytes, countReply(&out, from: start, &movedCount) else { return }
+            guard walk.limitsBytes, !out.isFull else { return }
             walk.steps = .max
         }
     }

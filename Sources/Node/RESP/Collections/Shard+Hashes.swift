@@ -40,11 +40,8 @@ extension Shard {
                 out.null()
             }
         case .hmget:
-            let start = out.count
             out.array(words.count - 2)
-            var movedCount = out.count
             for place in 2..<words.count {
-                guard countReply(&out, from: start, &movedCount) else { return }
                 if let field = unsafe fields.find(words[place]) {
                     unsafe out.bulk(field.value)
                 } else {

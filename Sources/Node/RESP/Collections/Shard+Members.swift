@@ -134,7 +134,7 @@ extension Shard {
         var found = 0
         let nowMs = turn.wallMs
         let workPerByte = unsafe options.pattern.map { Self.matchWork(patternBytes: $0.count) } ?? 1
-        var (next, work, written, movedCount) = (cursor, 0, 0, start)
+        var (next, work, written) = (cursor, 0, 0)
         var hasFailed = false
         // The cursor can only stop between pages, and one page may refer to 200 long members.
         repeat {
@@ -157,7 +157,6 @@ extension Shard {
                 }
                 found += options.hasValues ? 2 : 1
                 written += unsafe member.value.count
-                hasFailed = !countReply(&out, from: start, &movedCount)
             }
         } while next != 0 && options.count > 0 && work + written < Self.scanWorkMax && !hasFailed
         if hasFailed { return }
@@ -285,8 +284,6 @@ extension Shard {
             guard withMore else { return }
             if kind == .hash { unsafe out.bulk(member.value) } else { out.double(member.score) }
         }
-        let start = out.count
-        var movedCount = start
         if count < 0 {
             // The same member may be drawn more than once.
             guard -count <= Self.drawsMax else {
@@ -294,7 +291,6 @@ extension Shard {
             }
             out.array(Int(-count) * (withMore && !isPair ? 2 : 1))
             for _ in 0..<Int(-count) {
-                guard countReply(&out, from: start, &movedCount) else { return }
                 write(members.member(at: Int.random(in: 0..<members.count)), &out)
             }
             return
@@ -302,7 +298,6 @@ extension Shard {
         let wanted = Int(min(count, Int64(members.count)))
         out.array(wanted * (withMore && !isPair ? 2 : 1))
         for rank in Self.randomRanks(wanted, of: members.count) {
-            guard countReply(&out, from: start, &movedCount) else { return }
             write(members.member(at: rank), &out)
         }
     }

@@ -94,7 +94,7 @@ extension Shard {
         }
         if facts.flags.contains(.write) { run.noteWrite() }
         if facts.flags.contains(.denyoom) { currentDraft?.hasScriptAdded = true }
-        var out = RESPWriter(capacity: 256)
+        var out = unsafe RESPWriter(capacity: 256, countedIn: state)
         out.version = context.version
         executeInDraft(facts, words, context, into: &out)
         return LongText(unsafe Array(out.written), Self.parts(out))

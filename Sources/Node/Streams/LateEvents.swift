@@ -1,11 +1,11 @@
 import Keyspace
 
-/// Lists that have changed, and whose events are not written yet.
+/// Long values that have changed, and whose events are not written yet.
 ///
-/// A push costs the same however long its list is, but its event contains the whole list. So
-/// several pushes are conflated into one event. The pause between such events is longer than the
-/// time spent writing them.
-struct LongListEvents {
+/// A push or a SETBIT costs little however long the value is, but its event contains the whole
+/// value. So several changes are conflated into one event. The pause between such events is longer
+/// than the time spent writing them.
+struct LateEvents {
     struct Late {
         let table: TableNumber
         let hash: UInt64
@@ -16,10 +16,18 @@ struct LongListEvents {
         var skipped: UInt32 = 0
     }
 
-    /// Events of shorter lists are written at each change.
-    static let valueBytesMin = 4 * 1024
+    /// Events of shorter lists are written at each change. Those of shorter collections have the
+    /// value beside the changes.
+    static let collectionBytesMin = 4 * 1024
+    /// Events of other values are written at each change below this size.
+    static let valueBytesMin = 64 * 1024
+    /// If more of a collection changes at once, its event has the value instead of the changes.
+    static let editsBytesMax = 256 * 1024
+    /// While a shard holds more text of events than this, every update counts as long. So a
+    /// transaction of many short changes can't fill the memory.
+    static let backlogBytesMax = RecentChanges.bytesDefault + (2 << 20)
     /// The pause after an event, as a multiple of the time that writing it took. So events of long
-    /// lists take at most a fifth of the shard's time.
+    /// values take at most a fifth of the shard's time.
     private static let pausePerWork: UInt64 = 4
     private static let pauseNsMax: UInt64 = 200_000_000
     /// The queue may have as many empty entries as it has events, plus this many.
@@ -35,6 +43,8 @@ struct LongListEvents {
     private(set) var dueNs: UInt64 = 0
 
     var isEmpty: Bool { places.isEmpty }
+
+    func contains(_ hash: UInt64) -> Bool { !isEmpty && places[hash] != nil }
 
     /// Adds a change. False: another key has the same hash.
     mutating func add(
@@ -74,7 +84,7 @@ struct LongListEvents {
         return late
     }
 
-    /// If lists change all the time, the queue never becomes empty, so it has to shrink in between.
+    /// If values change all the time, the queue never becomes empty, so it has to shrink in between.
     private mutating func removeEmptyPlaces() {
         queue.removeAll { $0 == nil }
         first = 0

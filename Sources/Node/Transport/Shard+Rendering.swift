@@ -1,0 +1,137 @@
+import Keyspace
+import Wire
+
+/// The one way to render a long record: for a reply, a listing or an event.
+///
+/// The cost follows the stored value, and a short request can ask for it again and again. So a turn
+/// renders only so much, lengths and texts are cached, and a text that would take too long, or could
+/// never fit client memory, is refused.
+extension Shard {
+    enum Rendering {
+        /// The length of the text, which may come from a cache.
+        case lengthOnly
+        /// The length of a text that the caller writes at once.
+        case exactLength
+        /// The text in shared memory, unless it is short.
+        case text
+    }
+
+    enum Rendered {
+        case length(Int)
+        case text(SharedBytes)
+        /// The record can only be shown without its value.
+        case tooLong
+        /// Client memory is full, or this turn has rendered enough.
+        case later
+    }
+
+    /// Bounds on what is converted to JSON in one step. Base64 of the longest value always passes.
+    private static var convertedBytesMax: Int { 16 << 20 }
+    private static var membersMax: Int { 100_000 }
+    private static var elementsMax: Int { 500_000 }
+
+    /// `measure` returns the length of the text, and `write` writes it.
+    mutating func render(
+        _ form: SharedTexts.Form, _ record: Record, of table: TableNumber, _ wanted: Rendering,
+        mayWait: Bool, measure: () -> Int, write: (inout ByteWriter) -> Void
+    ) -> Rendered {
+        guard record.mayBeLongText else { return .length(measure()) }
+        let name = textName(form, record, of: table)
+        if wanted != .exactLength, let text = transport.room.texts.find(name) {
+            return wanted == .text ? .text(text) : .length(text.count)
+        }
+        if hasTooManyParts(record) { return .tooLong }
+        let isCopied = record.kind == .json || (form == .value && record.kind == .bytes)
+        let most = textBytesMax(isCopied: isCopied)
+        if let count = transport.room.texts.length(of: name) {
+            if count > most { return .tooLong }
+            if wanted == .lengthOnly { return .length(count) }
+            if wanted == .text, !hasRoom(forText: count) { return .later }
+        }
+        if !isCopied, record.valueCount > Message.inlineBytesMax {
+            if mayWait, hasMadeEnoughText() { return .later }
+            countRendering(record.valueCount)
+        } else if wanted == .text, mayWait, hasMadeEnoughText() {
+            return .later
+        }
+        let count = measure()
+        transport.room.texts.note(length: count, of: name)
+        if count > most { return .tooLong }
+        guard wanted == .text, count > Message.inlineBytesMax else { return .length(count) }
+        return sharedText(name, count: count, write).map { .text($0) } ?? .later
+    }
+
+    /// A text that needs nearly all client memory would wait for ever.
+    private func textBytesMax(isCopied: Bool) -> Int {
+        let fitting = unsafe state.pointee.clientMemory.bytesMax / 10 * 9
+        return isCopied
+            ? fitting : min(fitting, max(Self.convertedBytesMax, 2 * settings.valueBytesMax))
+    }
+
+    /// Whether a list or a collection is too large even to be measured.
+    private func hasTooManyParts(_ record: Record) -> Bool {
+        if record.kind.isString { return false }
+        let most = textBytesMax(isCopied: false)
+        if record.kind == .list {
+            let list = unsafe ListForm(record.value)
+            return list.count > Self.elementsMax || list.used > most
+        }
+        let members = unsafe Members(record.value)
+        return members.count > Self.membersMax || members.bytes > most
+    }
+
+    private mutating func hasRoom(forText count: Int) -> Bool {
+        guard count > Message.inlineBytesMax else { return true }
+        dropUnusedTexts(for: count)
+        if unsafe state.pointee.clientMemory.hasRoom(count) { return true }
+        callForRoom()
+        return false
+    }
+
+    // MARK: Outcomes
+
+    /// Measures the long record of an outcome. If the work has changed nothing, this also makes the
+    /// text, or postpones the work.
+    @inline(never)
+    mutating func render(_ outcome: inout Outcome, of work: TableWork) {
+        guard let (form, record) = outcome.recordShown else { return }
+        let isRead = work.kind == .get || outcome.status == .preconditionFailed
+        let mayWait = isRead && !work.isDraft
+        let (shown, owners) = (outcome, store.owners)
+        switch render(
+            form, record, of: work.table,
+            work.isHead ? .lengthOnly : mayWait ? .text : .exactLength, mayWait: mayWait,
+            measure: { shown.bodyCount(owners) }, write: { shown.writeBody(owners, into: &$0) })
+        {
+        case .length(let count) where work.isHead:
+            outcome.body = .none
+            outcome.extras.headLength = UInt32(count)
+        case .length(let count): outcome.knownCount = UInt32(count)
+        case .text(let text): outcome.knownCount = UInt32(text.count)
+        case .later: outcome = .later
+        case .tooLong where work.kind == .get:
+            outcome = .error(
+                .contentTooLarge,
+                "The value is too large to be shown as JSON: read it in parts with a Redis client")
+        case .tooLong: outcome.body = .withoutValue(record)
+        }
+    }
+
+    /// Whether a PATCH can run now. It reads the whole value, and its reply can't be refused once
+    /// the write has happened.
+    mutating func mayPatch(_ record: Record, _ work: TableWork) -> Bool {
+        guard record.mayBeLongText, !hasTooManyParts(record) else { return true }
+        if !work.isDraft, hasMadeEnoughText() { return false }
+        let count = unsafe record.valueCount + work.value.count
+        return hasRoom(forText: min(count, textBytesMax(isCopied: record.kind == .json)))
+    }
+}
+
+extension Record {
+    /// Whether the JSON may be too long for a message. The longest escape, `\u0000`, has six bytes.
+    @inline(__always)
+    var mayBeLongText: Bool {
+        valueCount > Message.inlineBytesMax / 6
+            && (kind != .json || valueCount > Message.inlineBytesMax)
+    }
+}
