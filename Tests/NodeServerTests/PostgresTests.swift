@@ -149,6 +149,7 @@ import Testing
             }
             try #require(reply == "OK")
             #expect(becomes(everyMs: 50) { (try? redis.ask("GET", "k")) != "nil" })
+            #expect(server.answers)
         }
     }
 

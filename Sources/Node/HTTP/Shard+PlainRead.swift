@@ -97,7 +97,7 @@ import Wire
 /// from the bytes of the requests. Reads of another shard's keys are forwarded
 /// (`Shard+AskedReads`).
 ///
-/// Every other request takes the general path, which gives the same reply (`Tests/ServerTests`
+/// Every other request takes the general path, which gives the same reply (`HTTPServerTests`
 /// compares the two) at three times the cost.
 extension Shard {
     /// The longest head of a plain reply: the template, a length and an ETag. It includes the bytes
