@@ -192,6 +192,8 @@ static void *allocate(void *context, void *old, size_t old_bytes, size_t bytes) 
     (void)old_bytes;
     timer_hold();
     void *made = resize(context, old, bytes);
+    // Lua now raises an error, and so abandons a reply that it was reading.
+    if (!made && bytes) ((script *)context)->reply = NULL;
     timer_release();
     return made;
 }
@@ -250,10 +252,7 @@ static uint64_t now_ns(clockid_t clock) {
 
 static void hook(lua_State *L, lua_Debug *ignored) {
     (void)ignored;
-    script *s = script_of(L);
-    // A reply that ran out of memory on its way into Lua is still set.
-    s->reply = NULL;
-    script_check_time(s);
+    script_check_time(script_of(L));
 }
 
 void script_count_steps(script *s, size_t steps) {

@@ -186,13 +186,21 @@ import Wire
             "return ('x'):rep(2e7):find('(.*)%1y')",
             "local s, t = ('x'):rep(2^23), {} for i = 1, 1e5 do t[i] = s end table.sort(t)",
             "loadstring(('do local a a = ' .. ('a and '):rep(60000) .. 'a end '):rep(50))",
+            // A reply finds no memory on its way into Lua.
+            """
+            local b, t = ('x'):rep(1e6), {}
+            pcall(function() for i = 1, 99 do t[i] = b .. i end end)
+            local function get() pcall(redis.call, 'GET', 'big') end
+            string.gsub('b' .. ('a'):rep(60), ('a*'):rep(30) .. 'b', get)
+            """,
         ])
     func `SCRIPT KILL ends a script that stays in one call of the library`(_ script: String) throws
     {
         let server = try Server.start()
         let (caller, admin) = (try RESPCaller(server), try RESPCaller(server))
+        #expect(try admin.ask("SETRANGE", "big", "4000000", "x") == "4000001")
         let before = server.figures.ticks
-        try caller.say("EVAL", script, "0")
+        try caller.say("EVAL", script, "1", "big")
         // Half a second of processor time takes the script past its preparations.
         #expect(becomes(withinMs: 60_000, everyMs: 5) { server.figures.ticks > before + 50 })
         #expect(try admin.ask("SCRIPT", "KILL") == "OK")
