@@ -137,7 +137,7 @@ extension Shard {
     /// Warns once that logins come through an untrusted proxy on this machine. The failed logins of
     /// all clients behind it are then counted together.
     mutating func warnOfProxy(_ request: borrowing Request, _ peer: IPAddress) {
-        guard peer.isLoopback, !accounts.trustedProxies.contains(peer),
+        guard peer.isLoopback, !isTrustedProxy(peer),
             unsafe !state.pointee.hasWarnedOfProxy.load(ordering: .relaxed)
         else { return }
         guard isForwarded(request),
@@ -168,10 +168,12 @@ extension Shard {
         return false
     }
 
+    func isTrustedProxy(_ peer: IPAddress) -> Bool { accounts.trustedProxies.contains(peer) }
+
     /// The address that the login throttle and `--rate` count: the peer's address, or the client's
     /// address that a trusted proxy forwards.
     mutating func client(of request: borrowing Request, from peer: IPAddress) -> IPAddress {
-        guard accounts.trustedProxies.contains(peer) else { return peer }
+        guard isTrustedProxy(peer) else { return peer }
         var walk = ForwardedAddress(peer: peer, trusted: accounts.trustedProxies)
         // The header lines are evaluated from last to first, but can only be parsed from first to
         // last. So they are collected here. A request has at most a hundred.

@@ -31,9 +31,7 @@ extension Shard {
             default: .channel
             }
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
-            if transport.reserved[line.number] != nil,
-                !mayListen(line, from: PeerAddress.of(transport.fd(of: line)).network)
-            {
+            if !mayListen(line) {
                 line.flags.insert(.closeAfterReply)
                 let state = unsafe resp
                 return unsafe state.pointee.out.error("ERR max number of clients reached")

@@ -81,7 +81,8 @@ extension Shard {
     mutating func invalidate(_ change: Change) {
         guard mayBeCached(change.table) else { return }
         let resp = unsafe resp
-        let isByClient = change.kind != .expired && change.kind != .evicted
+        // An expiry is no change of the client whose command notices it.
+        let isByClient = change.kind != .expired && change.kind != .evicted && !store.expiresFields
         let writer = unsafe isByClient ? resp.pointee.writer : 0
         unsafe resp.pointee.invalidated.append(
             change, hash: trackedHash(change.record.key), writer: writer)

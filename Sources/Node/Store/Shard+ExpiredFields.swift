@@ -31,10 +31,6 @@ extension Shard {
 
     /// Removes one batch of a hash's expired fields. This invalidates `record`.
     mutating func expireFields(of record: Record) -> ExpiredFields {
-        // An expiry is no change of the client whose command notices it.
-        let writer = unsafe resp.pointee.writer
-        unsafe resp.pointee.writer = 0
-        defer { unsafe resp.pointee.writer = writer }
         var fields: [Member] = []
         unsafe Members(record.value).eachExpired(at: turn.wallMs) {
             fields.append($0)

@@ -75,7 +75,7 @@ extension Shard {
             let peer = PeerAddress.of(fd)
             let place = ConnectionLimit.Reserved(network: peer.network, isListener: false)
             // A proxy names its client only in a request, and none has arrived yet.
-            let isProxy = accounts.trustedProxies.contains(peer)
+            let isProxy = isTrustedProxy(peer)
             guard limit(isStream: isStream).take(place, ignoresShare: isProxy) else { return false }
             transport.reserved[line.number] = place
         }
@@ -114,6 +114,12 @@ extension Shard {
         limit(isStream: isStream).give(held)
         transport.reserved[line.number] = place
         return true
+    }
+
+    /// The same for a socket whose peer is the client.
+    mutating func mayListen(_ line: Line) -> Bool {
+        transport.reserved[line.number] == nil
+            || mayListen(line, from: PeerAddress.of(transport.fd(of: line)).network)
     }
 
     /// Streams share client memory with replies and requests, so their common part may end early.
