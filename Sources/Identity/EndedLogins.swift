@@ -1,40 +1,48 @@
-/// Logins that were revoked before their tokens expired, and refresh tokens that were used.
+/// Logins that were revoked before their tokens expired, and how often each login was renewed.
 ///
-/// A valid token needs no entry. A revocation is kept until the token would have expired, so memory
-/// grows with logouts, not with logins. A revocation overrides everything older, in whatever order
-/// nodes receive it.
+/// A login needs no entry until it is renewed or revoked. From then on it has one, until its tokens
+/// have expired. A revocation overrides everything older, in whatever order nodes receive it.
 public struct EndedLogins: ~Copyable {
-    /// An entry takes 40 bytes. Above this limit, ending one login ends all logins of its user.
-    public static let endedMaxDefault = 1 << 20
+    /// The most entries of one user, which take about 150 kB in the store. The admin has no limit.
+    public static let ofUserMax = 1024
 
-    /// A revocation. It must be stored, so that it applies after a restart and on other nodes.
+    public struct Login: Equatable, Sendable, BitwiseCopyable {
+        /// The `sid`. Earlier versions also stored the `jti` of each used refresh token.
+        public var id: Identifier
+        /// nil in the records of earlier versions.
+        public var user: Identifier?
+        /// No token of the login was issued after this time.
+        var atS: UInt64
+        /// The entry can be dropped after this time.
+        public var untilS: UInt64
+    }
+
+    /// The end of tokens. It must be stored, so that it applies after a restart and on other nodes.
     public enum End: Equatable, Sendable, BitwiseCopyable {
-        /// A login (`sid`) or a refresh token (`jti`). The entry can be dropped after `untilS`.
-        case one(Identifier, untilS: UInt64)
+        case one(Login)
+        /// The first `count` refresh tokens of a login were used.
+        case renewed(Login, count: UInt64)
         /// All of a user's tokens that were issued up to `issuedUpToS`.
         case all(user: Identifier, issuedUpToS: UInt64)
     }
 
-    private let endedMax: Int
-    /// Maps each revoked identifier to the time after which it can be dropped.
-    private var ended: [Identifier: UInt64] = [:]
+    private struct Entry { var atS: UInt64 = 0, untilS: UInt64 = 0, renewals: UInt64 = 0 }
+
+    /// The entries of each user, by the keys of their records.
+    private var entries: [Identifier?: [Identifier: Entry]] = [:]
     private var issuedUpToS: [Identifier: UInt64] = [:]
-    /// The size of `ended` that triggers the next sweep of expired entries.
-    private var sweepAtCount = 1024
+    /// How many entries may be written before the expired ones are removed.
+    private var writesUntilSweep = 1024
 
-    public init(endedMax: Int = endedMaxDefault) { self.endedMax = endedMax }
+    public init() {}
 
-    public var count: Int { ended.count + issuedUpToS.count }
+    public var count: Int { entries.values.reduce(issuedUpToS.count) { $0 + $1.count } }
 
     /// Whether the login of a verified token is still active.
     public func isInForce(_ claims: Claims) -> Bool {
-        isInForce(login: claims.login, of: claims.subject, issuedAtS: claims.issuedAtS)
-    }
-
-    public func isInForce(login: Identifier, of user: Identifier, issuedAtS: UInt64) -> Bool {
-        if ended[login] != nil { return false }
-        guard let last = issuedUpToS[user] else { return true }
-        return issuedAtS > last
+        guard entries[claims.subject]?[claims.login] == nil, entries[nil]?[claims.login] == nil
+        else { return false }
+        return issuedUpToS[claims.subject].map { claims.issuedAtS > $0 } ?? true
     }
 
     /// The `iat` of a user's next token: now, but at least a second after all revoked tokens.
@@ -42,94 +50,139 @@ public struct EndedLogins: ~Copyable {
         max(nowS, (issuedUpToS[user] ?? 0) + 1)
     }
 
-    // MARK: Ending
+    // MARK: Deciding
 
-    /// Revokes a login. `lifetimeS` is the longest lifetime of any of its tokens.
-    public mutating func end(
-        login: Identifier, of user: Identifier, nowS: UInt64, lifetimeS: UInt64 = Token.lifetimeMaxS
-    ) -> End {
-        sweep(nowS: nowS)
-        guard ended.count < endedMax else { return endAll(of: user, nowS: nowS) }
-        let end = End.one(login, untilS: nowS + lifetimeS + Token.clockSkewMaxS)
-        apply(end)
-        return end
-    }
-
-    /// Ends all logins of a user who logs out everywhere, changes the secret or is locked out.
-    public mutating func endAll(of user: Identifier, nowS: UInt64) -> End {
-        let end = End.all(user: user, issuedUpToS: issueTimeS(for: user, nowS: nowS))
-        apply(end)
-        return end
+    /// The revocation of a login, or of all logins of a user. `lifetimeS` is the longest lifetime
+    /// of the login's tokens. A user who has no room for another entry loses all logins.
+    public func end(login: Identifier?, of user: Identifier, nowS: UInt64, lifetimeS: UInt64) -> End
+    {
+        guard let login, hasRoom(for: login, of: user, nowS: nowS) else {
+            return .all(user: user, issuedUpToS: issueTimeS(for: user, nowS: nowS))
+        }
+        return .one(self.login(login, of: user, nowS: nowS, lifetimeS: lifetimeS))
     }
 
     public enum Renewal: Equatable, Sendable {
-        /// The login continues with new tokens. The caller stores the used token's revocation.
-        case renewed(End)
-        /// The token was used before. Somebody else has a copy of it, so its login ends.
-        case reused(End)
+        /// The login continues. `next` is the `jti` of its next refresh token.
+        case renewed(End, next: Identifier)
+        /// The token was used before. Somebody else has a copy of it, so its login must end.
+        case reused
         case ended
+        /// The user has no room for another entry.
+        case tooMany
     }
 
-    /// Uses a verified refresh token. It can be exchanged for new tokens only once.
-    public mutating func renew(_ claims: Claims, nowS: UInt64) -> Renewal {
+    /// Judges a verified refresh token, which can be exchanged for new tokens only once.
+    ///
+    /// The `jti` of a login's first refresh token is random. Each later one is the upper half of
+    /// the `sid` and the number of renewals. So one counter detects every token that was used.
+    public func renew(_ claims: Claims, nowS: UInt64, lifetimeS: UInt64) -> Renewal {
         guard isInForce(claims) else { return .ended }
-        guard ended[claims.token] == nil else {
-            return .reused(end(login: claims.login, of: claims.subject, nowS: nowS))
-        }
-        let left = claims.expiresAtS > nowS ? claims.expiresAtS - nowS : 0
+        let (id, user) = (claims.login, claims.subject)
+        let number = claims.token.high == id.high ? claims.token.low : 0
+        guard number >= entries[user]?[id.counterKey]?.renewals ?? 0,
+            entries[nil]?[claims.token] == nil
+        else { return .reused }
+        guard hasRoom(for: id, of: user, nowS: nowS) else { return .tooMany }
         return .renewed(
-            end(login: claims.token, of: claims.subject, nowS: nowS, lifetimeS: left))
+            .renewed(login(id, of: user, nowS: nowS, lifetimeS: lifetimeS), count: number &+ 1),
+            next: Identifier(high: id.high, low: number &+ 1))
     }
 
-    /// Applies a stored revocation, at start or from another node.
-    public mutating func apply(_ end: End) {
+    private func hasRoom(for login: Identifier, of user: Identifier, nowS: UInt64) -> Bool {
+        guard user != .admin, let own = entries[user], own[login.counterKey] == nil,
+            own.count >= Self.ofUserMax
+        else { return true }
+        return own.values.count(where: { $0.untilS > nowS }) < Self.ofUserMax
+    }
+
+    private func login(_ id: Identifier, of user: Identifier, nowS: UInt64, lifetimeS: UInt64)
+        -> Login
+    {
+        let atS = issueTimeS(for: user, nowS: nowS)
+        return Login(id: id, user: user, atS: atS, untilS: atS + lifetimeS + Token.clockSkewMaxS)
+    }
+
+    // MARK: Applying
+
+    /// Applies a decision of this node, or a stored one. Returns the keys of the records that it
+    /// makes needless.
+    public mutating func apply(_ end: End, nowS: UInt64) -> [Identifier] {
         switch end {
-        case .one(let login, let untilS): ended[login] = max(untilS, ended[login] ?? 0)
-        case .all(let user, let lastS): issuedUpToS[user] = max(lastS, issuedUpToS[user] ?? 0)
+        case .renewed(let login, let count):
+            write(login, at: end.identifier, renewals: count, nowS: nowS)
+            return []
+        case .one(let login):
+            write(login, at: end.identifier, renewals: 0, nowS: nowS)
+            let counter = login.id.counterKey
+            return entries[login.user]?.removeValue(forKey: counter) == nil ? [] : [counter]
+        case .all(let user, let lastS):
+            issuedUpToS[user] = max(lastS, issuedUpToS[user] ?? 0)
+            let own = entries[user] ?? [:]
+            let later = own.filter { $0.value.atS > lastS }
+            entries[user] = later.isEmpty ? nil : later
+            return own.keys.filter { later[$0] == nil }
         }
     }
 
-    /// Removes expired entries once their total count has doubled since the last sweep.
-    private mutating func sweep(nowS: UInt64) {
-        guard ended.count >= min(sweepAtCount, endedMax) else { return }
-        ended = ended.filter { $0.value > nowS }
-        sweepAtCount = max(1024, 2 * ended.count)
+    private mutating func write(_ login: Login, at key: Identifier, renewals: UInt64, nowS: UInt64)
+    {
+        let old = entries[login.user]?[key] ?? Entry()
+        entries[login.user, default: [:]][key] = Entry(
+            atS: max(old.atS, login.atS), untilS: max(old.untilS, login.untilS),
+            renewals: max(old.renewals, renewals))
+        writesUntilSweep -= 1
+        guard writesUntilSweep == 0 else { return }
+        entries = entries.mapValues { own in own.filter { $0.value.untilS > nowS } }
+            .filter { !$0.value.isEmpty }
+        writesUntilSweep = max(1024, count)
     }
 }
 
-/// The stored form of a revocation: a flat JSON object, keyed by the revoked identifier.
+extension Identifier {
+    /// A login's renewals are not stored under the key of its revocation. Otherwise a renewal on
+    /// another node could overwrite the revocation.
+    fileprivate var counterKey: Identifier { Identifier(high: high, low: ~low) }
+}
+
+/// The stored form: a flat JSON object under the key `identifier`.
 extension EndedLogins.End {
     public var identifier: Identifier {
         switch self {
-        case .one(let login, _): login
+        case .one(let login): login.id
+        case .renewed(let login, _): login.id.counterKey
         case .all(let user, _): user
         }
     }
 
     public var encoded: [UInt8] {
-        var output: [UInt8] = []
-        switch self {
-        case .one(_, let untilS):
-            output.append(ascii: #"{"until":"#)
-            output.append(decimal: untilS)
-        case .all(_, let lastS):
-            output.append(ascii: #"{"issued_up_to":"#)
-            output.append(decimal: lastS)
+        func members(_ login: EndedLogins.Login) -> String {
+            #""until":\#(login.untilS)"#
+                + (login.user.map { #","at":\#(login.atS),"user":"\#($0.text)""# } ?? "")
         }
-        output.append(ascii: "}")
-        return output
+        let text =
+            switch self {
+            case .one(let login): members(login)
+            case .renewed(let login, let count): members(login) + #","renewals":\#(count)"#
+            case .all(_, let lastS): #""issued_up_to":\#(lastS)"#
+            }
+        return Array("{\(text)}".utf8)
     }
 
     public init?(_ identifier: Identifier, encoded: RawSpan) {
-        var object = FlatObject(encoded)
-        guard case .member(let name, .number(let number)) = object.next(), object.next() == .end
-        else { return nil }
-        if encoded.matches("until", at: name) {
-            self = .one(identifier, untilS: number)
-        } else if encoded.matches("issued_up_to", at: name) {
-            self = .all(user: identifier, issuedUpToS: number)
-        } else {
+        guard let object = JSONObject(unsafe encoded.withUnsafeBytes { unsafe Array($0) }) else {
             return nil
         }
+        if let lastS = object.seconds("issued_up_to") {
+            self = .all(user: identifier, issuedUpToS: lastS)
+            return
+        }
+        guard let untilS = object.seconds("until") else { return nil }
+        let count = object.seconds("renewals")
+        let login = EndedLogins.Login(
+            id: count == nil ? identifier : identifier.counterKey,
+            user: object.text("user").flatMap { unsafe Identifier($0.span.bytes) },
+            atS: object.seconds("at") ?? 0, untilS: untilS)
+        self = count.map { .renewed(login, count: $0) } ?? .one(login)
     }
 }

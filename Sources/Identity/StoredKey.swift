@@ -72,7 +72,7 @@ public struct StoredKey: Equatable, Sendable {
         digest.append(to: &bytes)
         unsafe Base64.append(bytes.span.bytes, .urlSafe, to: &output)
         output.append(ascii: #"","#)
-        appendMembers(to: &output)
+        appendMembers(to: &output) { "\($0)" }
         output.append(ascii: "}")
         return output
     }
@@ -89,12 +89,12 @@ public struct StoredKey: Equatable, Sendable {
             output.append(ascii: #"","#)
         }
         output.append(ascii: #""is_active":true,"#)
-        appendMembers(to: &output)
+        appendMembers(to: &output) { "\"\(HTTPDate.rfc3339(epochMs: $0))\"" }
         output.append(ascii: "}")
         return output
     }
 
-    private func appendMembers(to output: inout [UInt8]) {
+    private func appendMembers(to output: inout [UInt8], time: (UInt64) -> String) {
         output.append(ascii: #""name":"#)
         JSONObject.append(name, to: &output)
         output.append(ascii: #","key_prefix":""#)
@@ -110,10 +110,9 @@ public struct StoredKey: Equatable, Sendable {
         output.append(ascii: "]")
         if let read { Self.append(read, as: #","read":["#, to: &output) }
         if let write { Self.append(write, as: #","write":["#, to: &output) }
-        Self.append(expiresAtMs, as: #","expires_at":"#, to: &output)
-        output.append(ascii: #","created_at":"#)
-        output.append(decimal: createdAtMs)
-        Self.append(lastUsedAtMs, as: #","last_used_at":"#, to: &output)
+        output += #","expires_at":\#(expiresAtMs == 0 ? "null" : time(expiresAtMs))"#.utf8
+        output += #","created_at":\#(time(createdAtMs))"#.utf8
+        output += #","last_used_at":\#(lastUsedAtMs == 0 ? "null" : time(lastUsedAtMs))"#.utf8
     }
 
     private static let scopeWords: [(Scopes, StaticString)] = [
@@ -129,18 +128,6 @@ public struct StoredKey: Equatable, Sendable {
             JSONObject.append(topic, to: &output)
         }
         output.append(ascii: "]")
-    }
-
-    /// A time, or null.
-    private static func append(
-        _ timeMs: UInt64, as member: StaticString, to output: inout [UInt8]
-    ) {
-        output.append(ascii: member)
-        if timeMs == 0 {
-            output.append(ascii: "null")
-        } else {
-            output.append(decimal: timeMs)
-        }
     }
 
     /// Reads a key. Returns nil if it is incomplete or has a member unknown to this version,

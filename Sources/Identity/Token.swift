@@ -22,9 +22,13 @@ public enum Token {
     static let header: StaticString = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9"
 }
 
-/// Why a token was not accepted. The client learns only whether it has expired.
-public enum TokenRefusal: Sendable {
+/// Why a token was not accepted. Claims are judged only after the signature has held.
+public enum TokenRefusal: Error, Equatable, Sendable {
+    public enum Claim: Sendable { case sub, exp, nbf, iss, aud, read, write, authorizationDetails }
+
     case tooLong, malformed, unsupportedHeader, wrongSignature, wrongClaims
+    /// A claim of an application's token is missing, has the wrong type, or is not the one expected.
+    case wrongClaim(Claim)
     case expired, notYetValid, wrongUse
 }
 

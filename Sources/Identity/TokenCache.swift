@@ -150,21 +150,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         count += 1
     }
 
-    /// Forgets every token of a login that ended.
-    public mutating func revoke(login: Identifier) { revoke { $0.login == login } }
-
-    /// Forgets one token (`jti`) or API key.
-    public mutating func revoke(credential: Identifier) {
-        revoke { $0.credential == credential }
-    }
-
-    /// Forgets all credentials of a user who was locked out or whose secret changed.
-    public mutating func revoke(user: Identifier) { revoke { $0.user == user } }
-
-    /// Forgets everything, as when the signing key changes.
-    public mutating func revokeAll() { revoke { _ in true } }
-
-    private mutating func revoke(where matches: (Principal) -> Bool) {
+    /// Forgets the credentials that were revoked.
+    public mutating func revoke(where matches: (Principal) -> Bool) {
         revocations += 1
         for slot in 0..<(setMask + 1) * Self.ways
         where unsafe tags[slot] != 0 && matches(principal(at: slot)) {

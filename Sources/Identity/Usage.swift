@@ -1,3 +1,5 @@
+internal import Wire
+
 /// One user's use of `/v1` during a period.
 public struct UsageCounts: Equatable, Sendable, BitwiseCopyable {
     /// Reads and lists, writes, and deletions that were carried out.
@@ -186,8 +188,9 @@ public struct UsageHistory: Equatable, Sendable {
             let lengthMs = isByHour ? Self.hourMs : Self.dayMs
             output += Array("{\"period\":\"\(isByHour ? "hour" : "day")\",\"usage\":[".utf8)
             for (place, period) in (isByHour ? hours : days).enumerated() {
+                let time = HTTPDate.rfc3339(epochMs: period.number * lengthMs)
                 output += Array(
-                    "\(place > 0 ? "," : ""){\"time\":\(period.number * lengthMs),".utf8)
+                    "\(place > 0 ? "," : ""){\"time\":\"\(time)\",".utf8)
                 output += period.counts.members
                 output.append(UInt8(ascii: "}"))
             }

@@ -23,7 +23,8 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
         /// May change ownerless records, and may read them even in tables with no explicit `read`
         /// rule. Redis clients that have not logged in write such records, often for sessions.
         @inlinable public static var ownerless: Rights { Rights(rawValue: 4) }
-        /// May write without logging in. A Redis client on this machine has this right.
+        /// Creates records without an owner, and needs no login for that. A Redis client has this
+        /// right on this machine until it logs in, and after the admin's login.
         @inlinable public static var writesAsNobody: Rights { Rights(rawValue: 8) }
         /// An API key without the scope `read`, or without `write`. It can still read public
         /// records.
@@ -31,6 +32,8 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
         @inlinable public static var writesNothing: Rights { Rights(rawValue: 32) }
         /// Marks an admin's credential that may not administer the node.
         @inlinable public static var plain: Rights { Rights(rawValue: 64) }
+        /// Its writes leave the memory that is kept for the admin.
+        @inlinable public static var sparesReserve: Rights { Rights(rawValue: 128) }
     }
 
     public let principal: Principal
@@ -50,10 +53,16 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
     /// A client that has presented no credential.
     public static let nobody = Asker(.anonymous)
     public static let admin = Asker(.system)
+    /// The node, when it writes an internal record that a user has caused.
+    public static let forUser = Asker(.system, .sparesReserve)
     /// A Redis client on this machine that has not logged in.
     public static let defaultUser = Asker(.anonymous, [.ownerless, .writesAsNobody])
 
     @inlinable public var isSignedIn: Bool { principal != .anonymous }
+    /// The owner of the records that a Redis client creates.
+    @inlinable public var author: Principal {
+        rights.contains(.writesAsNobody) ? Principal(rawValue: 0) : principal
+    }
     @inlinable public var isAdmin: Bool { rights.contains(.admin) }
     /// Whether the caller may change the node's tables, users and connections. An admin's
     /// credential with a topic list is limited to those topics.

@@ -121,6 +121,8 @@ public struct Keyspace: ~Copyable {
     var isRestoring = false
     /// Startup loaded more than the memory limit, and the shard may still be above the limit.
     var isOverfull = false
+    /// While this is set, a write to one of the node's own tables leaves half of their reserve.
+    public var sparesReserve = false
     /// The entries from which the listings are built after loading.
     var arrivals = Arrivals(most: 0)
     /// The bytes reserved for those listings.

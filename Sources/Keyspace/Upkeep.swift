@@ -105,7 +105,8 @@ extension Keyspace {
 
     /// The bytes that the node's own records may use beyond `liveBytesMax`, so that a full node can
     /// still close a table and add a user. This is less than the allowance for garbage.
-    private var ownBytesMax: Int { settings.memoryBytesMax / 64 }
+    /// Users can fill only half of it, so the admin can always ban them.
+    private var ownBytesMax: Int { settings.memoryBytesMax / (sparesReserve ? 64 : 32) }
 
     /// The bytes loaded at startup beyond the limit. Until they are freed, writes are refused or
     /// cause evictions.

@@ -57,7 +57,7 @@ extension Paths {
                     body:
                         #"{"email":"ada@example.org","username":"ada","password":"correct horse"}"#,
                     answer:
-                        #"{"id":"2s9p8x…","email":"ada@example.org","username":"ada","is_active":true,"created_at":1797508689136}"#
+                        #"{"id":"2s9p8x…","email":"ada@example.org","username":"ada","is_active":true,"created_at":"2026-12-17T11:58:09.136Z"}"#
                 ))
         ])
 
@@ -104,6 +104,7 @@ extension Paths {
                 replies: [
                     .tokens, .badRequest,
                     .error(401, "It was used before, has expired, or its login has ended."),
+                    .error(409, "The user has [too many logins](service.md#limits)."),
                     .notJSON,
                 ],
                 sample: Sample(
@@ -136,7 +137,7 @@ extension Paths {
                 sample: Sample(
                     "/apikeys", body: #"{"name":"my program"}"#,
                     answer:
-                        #"{"id":"5hk2…","key":"ntl_…","is_active":true,"name":"my program","key_prefix":"ntl_Zm9v…","scopes":["read","write"],"expires_at":null,"created_at":1797508689136,"last_used_at":null}"#
+                        #"{"id":"5hk2…","key":"ntl_…","is_active":true,"name":"my program","key_prefix":"ntl_Zm9v…","scopes":["read","write"],"expires_at":null,"created_at":"2026-12-17T11:58:09.136Z","last_used_at":null}"#
                 )),
             Operation(
                 method: "GET", name: "listAPIKeys", title: "List your API keys",
@@ -151,7 +152,7 @@ extension Paths {
                 sample: Sample(
                     "/apikeys",
                     answer:
-                        #"{"api_keys":[{"id":"5hk2…","name":"my program","key_prefix":"ntl_Zm9v…","scopes":["read","write"],"is_active":true,"expires_at":null,"created_at":1797508689136,"last_used_at":null}],"count":1}"#
+                        #"{"api_keys":[{"id":"5hk2…","name":"my program","key_prefix":"ntl_Zm9v…","scopes":["read","write"],"is_active":true,"expires_at":null,"created_at":"2026-12-17T11:58:09.136Z","last_used_at":null}],"count":1}"#
                 )),
         ])
 
@@ -198,7 +199,7 @@ extension Paths {
                 sample: Sample(
                     "/usage",
                     answer:
-                        #"{"period":"hour","usage":[{"time":1797508800000,"requests":2,"reads":1,"writes":1,"deletes":0,"failures":0,"bytes_in":5,"bytes_out":5}]}"#
+                        #"{"period":"hour","usage":[{"time":"2026-12-17T12:00:00.000Z","requests":2,"reads":1,"writes":1,"deletes":0,"failures":0,"bytes_in":5,"bytes_out":5}]}"#
                 ))
         ])
 

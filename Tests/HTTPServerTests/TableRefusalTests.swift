@@ -191,7 +191,12 @@ import Testing
         #expect(missing?.contains("POST /auth/") == true, "\(missing ?? "")")
         let forged = Caller(try node.server.connect(), node.alice.dropLast(3) + "abc")
         let sentence = expect(401, try forged.put(path, "1")).errorSentence
-        #expect(sentence != missing && sentence?.contains("signed") == true, "\(sentence ?? "")")
+        #expect(sentence != missing && sentence?.contains("signature") == true, "\(sentence ?? "")")
+        // {"sub":7}, signed with the node's secret.
+        let endless =
+            "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOjd9.twdVP8AShmirhS46JwsE_t3LSSQ0_BJCnaEFZIW-7bg"
+        let refusal = try Caller(try node.server.connect(), endless).put(path, "1")
+        #expect(expect(401, refusal).errorSentence?.contains("claim exp") == true)
         let user = expect(403, try node.asAlice().say("PUT", "/\(node.table())", "{}"))
         #expect(user.errorSentence?.contains("ADMIN_PASSWORD") == true)
     }

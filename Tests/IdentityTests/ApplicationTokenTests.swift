@@ -74,9 +74,11 @@ private let inForce = #""exp":1800003600"#
             #expect(subject(verdict(token, keys: keys)) == "7c9e6679-7425-40de-944b-e07fc1f90ae7")
         }
         #expect(
-            verdict(Samples.supabaseES256, keys: keys, expecting: ours) == .refused(.wrongClaims))
+            verdict(Samples.supabaseES256, keys: keys, expecting: ours)
+                == .refused(.wrongClaim(.aud)))
         let elsewhere = ApplicationVerifier.Expectations(issuer: Array("https://other".utf8))
-        #expect(verdict(Samples.auth0, keys: keys, expecting: elsewhere) == .refused(.wrongClaims))
+        #expect(
+            verdict(Samples.auth0, keys: keys, expecting: elsewhere) == .refused(.wrongClaim(.iss)))
     }
 
     @Test func `made by the command line open what they say`() {
@@ -185,19 +187,32 @@ private let inForce = #""exp":1800003600"#
         }
     }
 
-    @Test(arguments: [
-        #"{"exp":1800003600}"#, #"{"sub":"alice"}"#, #"{"sub":"",\#(inForce)}"#,
-        #"{"sub":7,\#(inForce)}"#, #"{"sub":"alice","exp":"1800003600"}"#,
-        #"{"sub":"alice","exp":-1}"#, #"{"sub":"alice","exp":18e8}"#,
-        #"{"sub":"alice",\#(inForce),"sub":"admin"}"#, #"{"sub":"alice",\#(inForce),"read":"*"}"#,
-        #"{"sub":"alice",\#(inForce),"read":["a/b",7]}"#,
-        #"{"sub":"alice",\#(inForce),"write":[""]}"#, #"{"sub":"alice",\#(inForce),"iss":1}"#,
-        #"{"sub":"alice",\#(inForce),"nbf":"soon"}"#, #"{"sub":"alice",\#(inForce),"aud":{}}"#,
-        #"{"sub":"alice",\#(inForce),"authorization_details":[{"type":"mercure"}]}"#,
-        #"{"sub":"alice",\#(inForce),"iss":"needletail"}"#,
-    ])
-    func `with claims that can't be read as meant are refused`(_ payload: String) {
-        #expect(verdict(made(payload)) == .refused(.wrongClaims))
+    @Test func `with claims that can't be read as meant are refused, and say which`() {
+        let exact = #"{"type":"mercure","actions":["publish"],"topics":[{"match":"a/*"}]}"#
+        let alice = #""sub":"alice",\#(inForce)"#
+        let wrong: [TokenRefusal.Claim?: [String]] = [
+            .sub: [inForce, #""sub":"",\#(inForce)"#, #""sub":7.5,\#(inForce)"#],
+            .exp: [
+                #""sub":"a""#, #""sub":"a","exp":"1800003600""#, #""sub":"a","exp":-1"#,
+                #""sub":"a","exp":18e8"#,
+            ],
+            .read: [#"\#(alice),"read":"*""#, #"\#(alice),"read":["a/b",7]"#],
+            .write: [#"\#(alice),"write":[""]"#], .iss: [#"\#(alice),"iss":1"#],
+            .nbf: [#"\#(alice),"nbf":"soon""#], .aud: [#"\#(alice),"aud":{}"#],
+            .authorizationDetails: [
+                #"\#(alice),"authorization_details":[{"type":"mercure"}]"#,
+                #"\#(alice),"authorization_details":[\#(exact)]"#,
+            ],
+            nil: [#"\#(alice),"sub":"admin""#, #"\#(alice),"iss":"needletail""#],
+        ]
+        for (claim, payloads) in wrong {
+            let why: TokenRefusal = claim.map { .wrongClaim($0) } ?? .wrongClaims
+            for text in payloads { #expect(verdict(made("{\(text)}")) == .refused(why), "\(text)") }
+        }
+    }
+
+    @Test func `with a whole number as subject name the user of these digits`() {
+        #expect(subject(verdict(made(#"{"sub":42,\#(inForce)}"#))) == "42")
     }
 
     @Test func `cut anywhere are refused`() throws {

@@ -6,16 +6,48 @@ import Testing
     private final class Door {
         var ended = EndedLogins()
         var stored: [EndedLogins.End] = []
+        /// The keys that the store holds.
+        var keys: Set<Identifier> = []
+
+        func store(_ end: EndedLogins.End, nowS: UInt64 = noonS) {
+            stored.append(end)
+            keys.insert(end.identifier)
+            keys.subtract(ended.apply(end, nowS: nowS))
+        }
 
         func logsOut(_ claims: Claims, nowS: UInt64 = noonS) {
-            stored.append(ended.end(login: claims.login, of: claims.subject, nowS: nowS))
+            store(
+                ended.end(login: claims.login, of: claims.subject, nowS: nowS, lifetimeS: 100),
+                nowS: nowS)
         }
 
         func logsOutEverywhere(_ claims: Claims, nowS: UInt64 = noonS) {
-            stored.append(ended.endAll(of: claims.subject, nowS: nowS))
+            store(ended.end(login: nil, of: claims.subject, nowS: nowS, lifetimeS: 100))
+        }
+
+        func judges(_ claims: Claims) -> EndedLogins.Renewal {
+            ended.renew(claims, nowS: noonS, lifetimeS: 100)
+        }
+
+        /// The next refresh token.
+        func renews(_ claims: Claims) -> Claims? {
+            guard case .renewed(let end, let token) = judges(claims) else { return nil }
+            store(end)
+            var next = claims
+            next.token = token
+            return next
         }
 
         func lets(_ claims: Claims) -> Bool { ended.isInForce(claims) }
+        var count: Int { ended.count }
+
+        func reads(_ key: Identifier, _ text: [UInt8]) {
+            guard let end = EndedLogins.End(key, encoded: text.span.bytes) else {
+                Issue.record("\(String(decoding: text, as: UTF8.self)) can't be read")
+                return
+            }
+            store(end)
+        }
     }
 
     private func login(_ number: UInt64, of user: UInt64 = 1, issuedAtS: UInt64 = noonS) -> Claims {
@@ -47,42 +79,44 @@ import Testing
         }
     }
 
-    @Test func `a refresh token buys new tokens once, and its second use ends the login`() {
+    @Test func `a login is one record, and knows every refresh token that was used`() throws {
         let door = Door()
-        var first = login(1)
-        first.use = .refresh
-        guard case .renewed = door.ended.renew(first, nowS: noonS) else {
-            Issue.record("a new refresh token was refused")
-            return
-        }
-        var second = first
-        second.token = identifier(77)
-        #expect(door.lets(second))
-        guard case .reused = door.ended.renew(first, nowS: noonS + 5) else {
-            Issue.record("a refresh token was taken twice")
-            return
-        }
-        #expect(!door.lets(second))
-        #expect(door.ended.renew(second, nowS: noonS + 6) == .ended)
+        var tokens = [login(1)]
+        for last in 0..<2000 { tokens.append(try #require(door.renews(tokens[last]))) }
+        #expect(door.keys.count == 1)
+        #expect(tokens.dropLast().allSatisfy { door.judges($0) == .reused })
+        door.logsOut(tokens[0])
+        #expect(door.keys.count == 1 && door.judges(tokens[2000]) == .ended)
+    }
+
+    @Test func `a renewal on another node does not undo a logout`() {
+        let (here, there) = (Door(), Door())
+        here.logsOut(login(1))
+        #expect(there.renews(login(1)) != nil && here.keys.isDisjoint(with: there.keys))
+        here.store(there.stored[0])
+        #expect(!here.lets(login(1)))
+    }
+
+    @Test func `logouts and used refresh tokens of the last version still count`() {
+        let door = Door()
+        let text = Array(#"{"until":\#(noonS + 100)}"#.utf8)
+        door.reads(login(1).login, text)
+        door.reads(login(2, of: 2).token, text)
+        #expect(!door.lets(login(1)) && door.judges(login(2, of: 2)) == .reused)
     }
 
     @Test func `what was stored holds after a restart, in whatever order it is read`() {
         let door = Door()
         let (phone, laptop, other) = (login(1), login(2), login(3, of: 2))
         door.logsOut(phone)
+        let renewed = door.renews(laptop).flatMap(door.renews)
         door.logsOutEverywhere(other, nowS: noonS + 9)
         door.logsOutEverywhere(other, nowS: noonS + 1)
         for stored in [door.stored, door.stored.reversed()] {
             let next = Door()
-            for end in stored {
-                let text = end.encoded
-                guard let read = EndedLogins.End(end.identifier, encoded: text.span.bytes) else {
-                    Issue.record("\(String(decoding: text, as: UTF8.self)) can't be read")
-                    continue
-                }
-                #expect(read == end)
-                next.ended.apply(read)
-            }
+            for end in stored { next.reads(end.identifier, end.encoded) }
+            #expect(next.stored == stored)
+            #expect(next.judges(laptop) == .reused && renewed.flatMap(next.renews) != nil)
             #expect(!next.lets(phone))
             #expect(next.lets(laptop))
             #expect(!next.lets(login(5, of: 2, issuedAtS: noonS + 9)))
@@ -94,21 +128,22 @@ import Testing
         }
     }
 
-    @Test func `what would have ended by itself is forgotten, and there is a bound`() {
-        var ended = EndedLogins(endedMax: 2000)
-        for number in 0..<10_000 as Range<UInt64> {
-            _ = ended.end(
-                login: identifier(number), of: identifier(1), nowS: noonS + number, lifetimeS: 100)
+    @Test func `what would have ended by itself is forgotten`() {
+        let door = Door()
+        for number in 0..<5000 as Range<UInt64> {
+            door.logsOut(login(number), nowS: noonS + number)
         }
-        #expect(ended.count <= 2000)
-        var full = EndedLogins(endedMax: 10)
-        for number in 0..<10 as Range<UInt64> {
-            _ = full.end(login: identifier(number), of: identifier(1), nowS: noonS)
-        }
-        let last = login(500, of: 9)
-        let end = full.end(login: last.login, of: last.subject, nowS: noonS)
-        #expect(end == .all(user: last.subject, issuedUpToS: noonS))
-        let isInForce = full.isInForce(last)
-        #expect(!isInForce)
+        #expect(door.count < 2000 && door.lets(login(5000)))
+    }
+
+    @Test func `who has too many logins loses only their own`() throws {
+        let door = Door()
+        let (first, other) = (try #require(door.renews(login(0))), login(5000, of: 2))
+        for number in 1..<UInt64(EndedLogins.ofUserMax) { door.logsOut(login(number)) }
+        #expect(door.judges(login(4000)) == .tooMany)
+        #expect(door.renews(first) != nil && door.renews(other) != nil)
+        door.logsOut(login(4000))
+        #expect(!door.lets(login(4000)) && !door.lets(first) && door.lets(other))
+        #expect(door.keys.count == 2 && door.count == 2)
     }
 }

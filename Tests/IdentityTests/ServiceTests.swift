@@ -49,6 +49,8 @@ import Testing
         ] as [([String]?, [String]?)] {
             let (key, secret) = Self.key(read: read, write: write)
             #expect(StoredKey(encoded: key.encoded) == key)
+            let dates = #""expires_at":null,"created_at":"2026-12-17T11:58:09.136Z""#
+            #expect(String(decoding: key.shown(), as: UTF8.self).contains(dates))
             let text = String(decoding: key.encoded, as: UTF8.self)
             #expect(!text.contains(String(decoding: secret.dropFirst(13), as: UTF8.self)))
             // A part of it is no key, and neither is one with a member that is not known.

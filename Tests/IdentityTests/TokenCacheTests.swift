@@ -98,7 +98,7 @@ extension TokenCache {
             cache.learns(tokens[Int(number)], of)
         }
         let held = tokens.indices.filter { cache.asks(tokens[$0]) != nil }
-        cache.revoke(login: identifier(3))
+        cache.revoke { $0.login == identifier(3) }
         for index in held {
             #expect((cache.asks(tokens[index]) == nil) == (index % 4 == 3), "token \(index)")
         }
@@ -110,11 +110,11 @@ extension TokenCache {
         for (number, token) in tokens.enumerated() {
             cache.learns(token, principal(UInt64(number)))
         }
-        cache.revoke(credential: principal(0).credential)
+        cache.revoke { $0.credential == principal(0).credential }
         #expect(tokens.map { cache.asks($0) != nil } == [false, true, true])
-        cache.revoke(user: principal(1).user)
+        cache.revoke { $0.user == principal(1).user }
         #expect(tokens.map { cache.asks($0) != nil } == [false, false, true])
-        cache.revokeAll()
+        cache.revoke { _ in true }
         #expect(tokens.map { cache.asks($0) != nil } == [false, false, false])
         #expect(cache.count == 0)
     }
@@ -123,7 +123,7 @@ extension TokenCache {
         var cache = cache()
         let token = signed(claims())
         let ticket = cache.ticket
-        cache.revoke(login: principal(1).login)
+        cache.revoke { $0.login == principal(1).login }
         cache.remember(token.span.bytes, as: principal(1), asOf: ticket, nowS: noonS)
         #expect(cache.asks(token) == nil)
         cache.learns(token, principal(1))

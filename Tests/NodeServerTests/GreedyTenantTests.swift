@@ -8,6 +8,11 @@ import Testing
         let made = try mallory.caller(server).post("/apikeys", #"{"name":"r","scopes":["read"]}"#)
         let reader = Caller(try server.connect(), made.json?["key"]?.string)
         expect(403, try reader.put("/refused/key/k", "1"))
+        let narrow = try mallory.caller(server).post("/apikeys", #"{"name":"s","write":["t0/*"]}"#)
+        let siren = Caller(try server.connect(), narrow.json?["key"]?.string)
+        expect(403, try siren.put("/refused/key/k", "1"))
+        expect(404, try siren.get("/refused"))
+        expect(201, try siren.put("/t0/key/k", "1"))
 
         let program = try mallory.program(server)
         for first in stride(from: 0, to: 16_384, by: 128) {
@@ -20,6 +25,76 @@ import Testing
         expect(507, try mallory.caller(server).put("/more/key/k", "1"))
         expect(201, try mallory.caller(server).put("/t0/key/more", "1"))
         expect(201, try ada.caller(server).put("/more/key/k", "1"))
+    }
+
+    @Test(arguments: [(["--quota-bytes", "20KiB"], 20), (["--max-memory", "8MiB"], 256)])
+    func `selects no more tables than the quota and the memory allow`(
+        _ options: [String], _ share: Int
+    ) throws {
+        let server = try Server.start(options)
+        let ada = try Tenant("ada", on: server)
+        _ = try server.token("mallory", "a secret")
+        let redis = try RESPCaller(server)
+        #expect(try redis.ask("AUTH", "mallory", "a secret") == "OK")
+        let replies = try (0..<300).map { try redis.ask("SELECT", "t\($0)") }
+        #expect(replies.firstIndex { $0.hasPrefix("-NOPERM") } == share)
+        expect(201, try ada.caller(server).put("/hers/key/k", "1"))
+        expect(200, try ada.program(server).put("k", "v"))
+    }
+
+    @Test func `has a share of logins, and renews each as often as it likes`() throws {
+        let server = try Server.start(["--shards", "2"])
+        _ = try server.token("mallory", "a secret")
+        let client = Caller(try server.connect(), nil)
+        func logIn() throws -> Reply {
+            try client.post("/login", #"{"username":"mallory","password":"a secret"}"#)
+        }
+        func renew(_ tokens: Reply) throws -> Reply {
+            let token = tokens.json?["refresh_token"]?.string ?? ""
+            return try client.post("/token/refresh", #"{"refresh_token":"\#(token)"}"#)
+        }
+        func logOut(_ times: Int) throws {
+            for _ in 0..<times {
+                let login = Caller(client.client, try logIn().json?["access_token"]?.string)
+                try #require(try login.post("/logout", "").status == 200)
+            }
+        }
+        var tokens = try logIn()
+        for _ in 0..<2000 { tokens = try renew(tokens) }
+        expect(200, tokens)
+        try logOut(1023)
+        expect(409, try renew(try logIn()))
+        try logOut(1)
+        expect(401, try renew(tokens))
+        expect(200, try renew(try logIn()))
+    }
+
+    @Test func `who fills the memory can still be banned`() throws {
+        let server = try Server.start(
+            ["--max-memory", "8MiB"], environment: ["ADMIN_PASSWORD=root"])
+        let mallory = try Tenant("mallory", on: server)
+        let (redis, caller) = (try mallory.redis(server), try mallory.caller(server))
+        var count = 0
+        for bytes in [10_000, 10] {
+            let value = String(repeating: "v", count: bytes)
+            while try redis.ask("SET", "k\(count)", value) == "OK" { count += 1 }
+        }
+        for topics in [7, 0] {
+            let list = Array(repeating: String(repeating: "t", count: 1000), count: topics)
+            while try caller.post("/apikeys", #"{"name":"k","read":\#(list)}"#).status == 201 {}
+        }
+        func logsOut() throws -> Bool {
+            let login = Caller(caller.client, try server.token("mallory", "a secret"))
+            return try login.post("/logout", "").status == 200
+        }
+        let hasRoom = try (0..<100).allSatisfy { _ in try logsOut() }
+        #expect(!hasRoom)
+
+        let admin = Caller(try server.connect(), try server.token("admin", "root"))
+        expect(200, try admin.say("PUT", "/closed", #"{"read":"admin"}"#))
+        expect(200, try admin.say("PATCH", "/admin/users/mallory", #"{"is_active":false}"#))
+        expect(401, try caller.get("/apikeys"))
+        expect(200, try admin.delete("/admin/users/mallory"))
     }
 
     @Test func `leaves content types for the others`() throws {

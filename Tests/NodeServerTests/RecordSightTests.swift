@@ -393,6 +393,24 @@ import Wire
         }
     }
 
+    @Test func `what the admin writes over RESP is no web page until the table has a rule`() throws
+    {
+        let node = try TableNode(NodeShape(io: .epoll, shards: 2))
+        #expect(node.server.log.contains("strangers can read public_tables=0"))
+        #expect(node.server.log.contains("warn open sign-up without a quota"))
+        let redis = try node.asAdminOverRESP()
+        #expect(try redis.ask("MSET", "a", "1", "b", "2") == "OK")
+        #expect(try redis.ask("HSET", "c", "f", "3") == "1")
+        expect(201, try node.asAdmin().put("/default/key/page", "4"))
+        for reader in [try node.asStranger(), try node.asAlice()] {
+            #expect(try reader.get("/default/keys").json?.strings == ["page"])
+        }
+        expect(401, try node.asStranger().get("/default/key/a"))
+        expect(200, try node.asAdmin().get("/default/key/a"))
+        try node.setRule("public", "default")
+        #expect(try node.asStranger().get("/default/keys").json?.strings?.count == 4)
+    }
+
     @Test func `a record without an owner is seen by the same clients on every shard`() throws {
         let server = try NodeShape(io: .epoll, shards: 2).start(
             environment: ["JWT_SECRET=\(TableNode.jwtSecret)"])

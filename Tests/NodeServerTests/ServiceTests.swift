@@ -67,7 +67,10 @@ import Testing
         let listed = expect(200, try Caller(try server.connect(), token).get("/apikeys"))
         #expect(listed.json?["count"]?.int == 1)
         #expect(!listed.text.contains(key))
-        #expect(listed.json?["api_keys"]?.elements?.first?["last_used_at"]?.int ?? 0 > 0)
+        let usedAt = listed.json?["api_keys"]?[0]?["last_used_at"]?.string
+        for date in [usedAt, made.json?["created_at"]?.string, signup.json?["created_at"]?.string] {
+            #expect(date?.filter { !$0.isNumber } == "--T::.Z")
+        }
     }
 
     @Test(arguments: ServiceShape.all)

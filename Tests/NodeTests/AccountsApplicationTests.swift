@@ -127,19 +127,27 @@ private func signed(
         let alice = doors.asker(token)
         #expect(alice.isSignedIn && doors.askerThere(token) == alice)
         let id = doors.owners.identifier(of: alice.principal.rawValue)
-        _ = doors.shared.ends.end(login: nil, of: id, nowS: UInt64(noonS), lifetimeS: 3600)
+        _ = doors.shared.ends.apply(.all(user: id, issuedUpToS: UInt64(noonS)), nowS: 0)
         #expect(doors.asker(token) == .nobody && doors.askerThere(token) == .nobody)
-        let missed = doors.there.takeEnds()
-        #expect(missed == [.login(.all(user: id, issuedUpToS: UInt64(noonS)))])
-        // More than is remembered: every token is looked at again, and those in force go on.
-        let other = front.ask("bob", "horse")!.token!
-        #expect(doors.asker(other).isSignedIn)
-        for number in 0..<5000 as Range<UInt64> {
-            _ = doors.shared.ends.end(
-                login: Identifier(high: 9, low: number), of: Identifier(high: 8, low: number),
-                nowS: UInt64(noonS), lifetimeS: 3600)
+    }
+
+    @Test func `a flood of logouts ends no session of another user, and hides no logout`() {
+        let ends = LoginEnds()
+        let (ada, bob, mallory) = (
+            Identifier.admin, Identifier.default, Identifier(high: 8, low: 8)
+        )
+        func logOut(_ login: UInt64, of user: Identifier) {
+            let id = Identifier(high: 9, low: login)
+            _ = ends.apply(
+                ends.read { $0.end(login: id, of: user, nowS: 1, lifetimeS: 9) }, nowS: 1)
         }
-        #expect(doors.there.takeEnds() == nil)
-        #expect(doors.asker(other).isSignedIn && doors.asker(token) == .nobody)
+        logOut(1, of: ada)
+        var seen = ends.changes
+        logOut(2, of: bob)
+        for login in 10..<10_000 as Range<UInt64> { logOut(login, of: mallory) }
+        let missed = ends.takeNew(since: &seen)
+        #expect(missed.revoke(login: 2, of: bob, opensTopics: false))
+        #expect(missed.revoke(login: 10, of: mallory, opensTopics: false))
+        #expect(!missed.revoke(login: 3, of: ada, opensTopics: true))
     }
 }

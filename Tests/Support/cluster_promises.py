@@ -138,6 +138,21 @@ def rights_hold_on_all_nodes_with_their_reply(nodes, spare):
 
 
 @BRIEF.append
+def a_refresh_token_works_once_on_all_nodes_together(nodes, spare):
+    log_in(nodes[0], "renewer", "a secret")
+    logins = [nodes[0].expect(200, "POST", "/login", {"username": "renewer", "password": "a secret"}).json]
+
+    def renew(status, node, login):
+        return node.expect(status, "POST", "/token/refresh", {"refresh_token": login["refresh_token"]}).json
+    for node in nodes * 2:
+        logins.append(renew(200, node, logins[-1]))
+    renew(401, nodes[1], logins[2])
+    for node in nodes:
+        renew(401, node, logins[-1])
+        node.expect(401, "GET", "/apikeys", None, logins[-1]["access_token"])
+
+
+@BRIEF.append
 def a_message_reaches_the_subscribers_of_all_nodes(nodes, spare):
     for kind in ["", "S"]:
         subscribers = [Redis(node) for node in nodes]

@@ -14,14 +14,17 @@ public struct ApplicationClaims: Equatable, Sendable {
     public let read: TopicList?
     public let write: TopicList?
 
-    /// Returns nil if a claim that we use is missing or malformed. The whole token is then refused,
+    /// Throws if a claim that we use is missing or malformed. The whole token is then refused,
     /// because that claim might have restricted it.
-    init?(_ payload: [UInt8]) {
-        guard let object = JSONObject(payload), let subject = object.text("sub"), !subject.isEmpty,
-            let expiresAtS = object.seconds("exp")
-        else { return nil }
-        if object.has("iss"), object.text("iss") == nil { return nil }
-        if object.has("nbf"), object.seconds("nbf") == nil { return nil }
+    init(_ payload: [UInt8]) throws(TokenRefusal) {
+        guard let object = JSONObject(payload) else { throw .wrongClaims }
+        let digits = object["sub"].flatMap { raw in raw.allSatisfy { $0 &- 0x30 < 10 } ? raw : nil }
+        guard let subject = object.text("sub") ?? digits, !subject.isEmpty else {
+            throw .wrongClaim(.sub)
+        }
+        guard let expiresAtS = object.seconds("exp") else { throw .wrongClaim(.exp) }
+        if object.has("iss"), object.text("iss") == nil { throw .wrongClaim(.iss) }
+        if object.has("nbf"), object.seconds("nbf") == nil { throw .wrongClaim(.nbf) }
         issuer = object.text("iss") ?? []
         self.subject = subject
         self.expiresAtS = expiresAtS
@@ -32,17 +35,17 @@ public struct ApplicationClaims: Equatable, Sendable {
                 audiences = [one]
             } else if let list = JSONObject.array(audience) {
                 let texts = list.compactMap(JSONObject.string)
-                guard texts.count == list.count else { return nil }
+                guard texts.count == list.count else { throw .wrongClaim(.aud) }
                 audiences = texts
             } else {
-                return nil
+                throw .wrongClaim(.aud)
             }
         } else {
             audiences = []
         }
-        guard var lists = TopicLists(object) else { return nil }
+        var lists = try TopicLists(object)
         if let details = object["authorization_details"] {
-            guard lists.add(details: details) else { return nil }
+            guard lists.add(details: details) else { throw .wrongClaim(.authorizationDetails) }
         }
         read = lists.read
         write = lists.write
@@ -94,10 +97,9 @@ private struct TopicLists {
     var read: TopicList?
     var write: TopicList?
 
-    init?(_ object: JSONObject) {
-        guard let read = Self.list(object["read"]), let write = Self.list(object["write"]) else {
-            return nil
-        }
+    init(_ object: JSONObject) throws(TokenRefusal) {
+        guard let read = Self.list(object["read"]) else { throw .wrongClaim(.read) }
+        guard let write = Self.list(object["write"]) else { throw .wrongClaim(.write) }
         self.read = read
         self.write = write
         fillUp()
@@ -126,6 +128,8 @@ private struct TopicLists {
                         // URL patterns do not apply to our topics.
                         matcher["match_type"].map(JSONObject.string) ?? Array("exact".utf8)
                             == Array("exact".utf8),
+                        // An exact match must not become a prefix. A star alone is every topic.
+                        text.count == 1 || text.last != UInt8(ascii: "*"),
                         list.add(unsafe text.span.bytes)
                     else { return false }
                 }

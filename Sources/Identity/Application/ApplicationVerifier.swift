@@ -121,9 +121,9 @@ public struct ApplicationVerifier: ~Copyable {
                 return .refused(.wrongSignature)
             }
         }
-        guard let payload = Self.decoded(token, parts.payload),
-            var claims = ApplicationClaims(payload)
-        else { return .refused(.wrongClaims) }
+        guard let payload = Self.decoded(token, parts.payload) else { return .refused(.malformed) }
+        var claims: ApplicationClaims
+        do { claims = try ApplicationClaims(payload) } catch { return .refused(error) }
         // Our own tokens must pass the stricter `TokenVerifier`, so they are refused here.
         guard claims.issuer != Array("\(Token.issuer)".utf8) else { return .refused(.wrongClaims) }
         let isSecretOurs = algorithm == .hs256
@@ -131,12 +131,12 @@ public struct ApplicationVerifier: ~Copyable {
         if let issuer = expectations.issuer, claims.issuer != issuer,
             !isSecretOurs || !claims.issuer.isEmpty
         {
-            return .refused(.wrongClaims)
+            return .refused(.wrongClaim(.iss))
         }
         if let audience = expectations.audience, !claims.audiences.contains(audience),
             !isSecretOurs || !claims.audiences.isEmpty
         {
-            return .refused(.wrongClaims)
+            return .refused(.wrongClaim(.aud))
         }
         guard claims.notBeforeS <= nowS &+ Token.clockSkewMaxS else {
             return .refused(.notYetValid)

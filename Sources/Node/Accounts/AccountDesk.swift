@@ -54,6 +54,8 @@ enum LoginAnswer: Equatable {
     case opened(LoginTokens)
     /// 401: a refresh token that was used before, or whose login has ended.
     case notRenewed
+    /// 409: the user has as many renewed and ended logins as there may be.
+    case tooManyLogins
     case loggedOut
     case user(Account)
     /// A page of users, as JSON.
@@ -116,6 +118,8 @@ enum LoginForm: UInt8 {
     /// Records that wait to be stored, the step to run after each is stored, and answers to send.
     var records: [DeskRecord] = []
     var steps: [UInt64: DeskStep] = [:]
+    /// The keys of the logins' records to delete after each record is stored.
+    var needless: [UInt64: [Identifier]] = [:]
     var lastStep: UInt64 = 1 << 62
     var ready: [(asker: UInt64, answer: LoginAnswer)] = []
     /// The route of each pending login that did not come through `/auth`.
@@ -313,7 +317,7 @@ enum LoginForm: UInt8 {
         }
     }
 
-    private var tokenLifetimeS: UInt64 {
+    var tokenLifetimeS: UInt64 {
         min(max(1, settings.jwtExpirationMs / 1000), Token.lifetimeMaxS)
     }
 
@@ -322,23 +326,24 @@ enum LoginForm: UInt8 {
 
     private func token(
         for id: Identifier, _ name: UserName, login: Identifier = Randomness.identifier(),
-        use: TokenUse = .access, nowMs: UInt64
+        use: TokenUse = .access, token: Identifier = Randomness.identifier(), nowMs: UInt64
     ) -> [UInt8] {
-        let nowS = settings.shared.ends.issueTimeS(for: id, nowS: nowMs / 1000)
+        let nowS = settings.shared.ends.read { $0.issueTimeS(for: id, nowS: nowMs / 1000) }
         let lifetimeS = use == .access ? tokenLifetimeS : Self.refreshLifetimeS
         return signer.sign(
             Claims(
                 subject: id, name: name, expiresAtS: nowS + lifetimeS, issuedAtS: nowS,
-                token: Randomness.identifier(), login: login, use: use))
+                token: token, login: login, use: use))
     }
 
-    /// Makes an access token and a refresh token.
+    /// Makes an access token, and a refresh token whose `jti` is `next`.
     func tokens(
-        for id: Identifier, _ name: UserName, login: Identifier, nowMs: UInt64
+        for id: Identifier, _ name: UserName, login: Identifier,
+        next: Identifier = Randomness.identifier(), nowMs: UInt64
     ) -> LoginTokens {
         LoginTokens(
             access: token(for: id, name, login: login, nowMs: nowMs),
-            refresh: token(for: id, name, login: login, use: .refresh, nowMs: nowMs),
+            refresh: token(for: id, name, login: login, use: .refresh, token: next, nowMs: nowMs),
             expiresInS: tokenLifetimeS,
             user: logins.account(named: name)?.shownToUser ?? Account.shownAdmin)
     }

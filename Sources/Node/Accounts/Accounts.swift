@@ -22,6 +22,8 @@ import Identity
     var storedAtHome: Set<UInt64> = []
     /// Set while an account change is being refused because the cluster has no majority.
     var lacksMajority = false
+    /// The keys of records in `ReservedTable.logins` that wait to be deleted.
+    var needlessLogins: [Identifier] = []
 
     init(_ start: ShardStart) {
         authenticator = TokenAuthenticator(start.accounts)

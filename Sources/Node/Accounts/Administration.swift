@@ -12,6 +12,8 @@ struct DeskRecord {
     let onlyNew: Bool
     /// 0: it does not expire.
     var ttlMs: Int64 = 0
+    /// Whether it may take the memory that is kept for the admin.
+    var usesReserve = false
 }
 
 /// An account operation other than a login, for `AccountDesk`.
@@ -52,7 +54,9 @@ extension AccountDesk {
         switch order {
         case .logOut(let asked):
             let nowS = nowMs / 1000
-            if let end = endOfAll(asked) {
+            // All logins may have ended while this logout was in flight. Revoking them again would
+            // date the user's next token a second further into the future.
+            if let end = settings.shared.ends.endOfAll(of: asked.user, since: asked.endsSeen) {
                 store(end, nowS: nowS, then: .loggedOut, asker: asker)
             } else if asked.everywhere {
                 end(nil, of: asked.user, nowMs: nowMs, then: .loggedOut, asker: asker)
@@ -66,13 +70,21 @@ extension AccountDesk {
             }
             return nil
         case .renew(let claims):
-            switch settings.shared.ends.renew(claims, nowS: nowMs / 1000) {
+            let (nowS, lifetimeS) = (nowMs / 1000, Self.refreshLifetimeS)
+            let renewal = settings.shared.ends.read {
+                $0.renew(claims, nowS: nowS, lifetimeS: lifetimeS)
+            }
+            switch renewal {
             case .ended: return .notRenewed
-            case .reused(let end): store(end, nowS: nowMs / 1000, then: .notRenewed, asker: asker)
-            case .renewed(let end):
+            case .tooMany: return .tooManyLogins
+            case .reused:
+                end(
+                    claims.login, of: claims.subject, nowMs: nowMs,
+                    lifetimeS: max(tokenLifetimeS, lifetimeS), then: .notRenewed, asker: asker)
+            case .renewed(let end, let next):
                 let tokens = tokens(
-                    for: claims.subject, claims.name, login: claims.login, nowMs: nowMs)
-                store(end, nowS: nowMs / 1000, then: .opened(tokens), asker: asker)
+                    for: claims.subject, claims.name, login: claims.login, next: next, nowMs: nowMs)
+                store(end, nowS: nowS, then: .opened(tokens), asker: asker)
             }
             return nil
         case .list(let place, let limit):
@@ -91,54 +103,52 @@ extension AccountDesk {
     private mutating func store(_ account: Account, then step: DeskStep) {
         var name: [UInt8] = []
         account.name.append(to: &name)
-        append(ReservedTable.accounts, name, account.encoded, then: step)
+        append(ReservedTable.accounts, name, account.encoded, usesReserve: true, then: step)
     }
 
     /// Revokes one login, or all logins of a user. `lifetimeS` is the longest lifetime of their
     /// tokens. The answer waits until the revocation is stored.
     mutating func end(
         _ login: Identifier?, of user: Identifier, nowMs: UInt64,
-        lifetimeS: UInt64 = Token.lifetimeMaxS, then answer: LoginAnswer, asker: UInt64
+        lifetimeS: UInt64 = Token.lifetimeMaxS, isBan: Bool = false, then answer: LoginAnswer,
+        asker: UInt64
     ) {
         let nowS = nowMs / 1000
-        let end = settings.shared.ends.end(
-            login: login, of: user, nowS: nowS, lifetimeS: lifetimeS)
-        store(end, nowS: nowS, then: answer, asker: asker)
-    }
-
-    /// Finds a revocation of all the user's logins that happened while this logout was in flight.
-    /// Revoking them again would date the user's next token a second further into the future.
-    private func endOfAll(_ asked: LogOut) -> EndedLogins.End? {
-        var seen = asked.endsSeen
-        for case .login(let end) in settings.shared.ends.takeNew(since: &seen) ?? [] {
-            if case .all(asked.user, _) = end { return end }
+        let end = settings.shared.ends.read {
+            $0.end(login: login, of: user, nowS: nowS, lifetimeS: lifetimeS)
         }
-        return nil
+        store(end, nowS: nowS, isBan: isBan, then: answer, asker: asker)
     }
 
+    /// Applies `end` at once, and stores it.
     private mutating func store(
-        _ end: EndedLogins.End, nowS: UInt64, then answer: LoginAnswer, asker: UInt64
+        _ end: EndedLogins.End, nowS: UInt64, isBan: Bool = false, then answer: LoginAnswer,
+        asker: UInt64
     ) {
-        // A revocation of all logins must be kept until the longest-lived token has expired.
-        var keptS = Token.lifetimeMaxS + Token.clockSkewMaxS
-        if case .one(_, let untilS) = end { keptS = untilS - nowS }
-        var key: [UInt8] = []
-        end.identifier.append(to: &key)
+        let keptS =
+            switch end {
+            case .one(let login), .renewed(let login, _): login.untilS - nowS
+            // It must be kept until the longest-lived token has expired.
+            case .all: Token.lifetimeMaxS + Token.clockSkewMaxS
+            }
+        let replaced = settings.shared.ends.apply(end, nowS: nowS)
         append(
-            ReservedTable.logins, key, end.encoded, ttlMs: Int64(keptS) * 1000,
+            ReservedTable.logins, Array(end.identifier.text.utf8), end.encoded,
+            ttlMs: Int64(keptS) * 1000, usesReserve: isBan,
             then: .answer(answer, asker: asker))
+        needless[lastStep] = replaced
     }
 
     private mutating func append(
         _ table: TableNumber, _ key: [UInt8], _ value: [UInt8], ttlMs: Int64 = 0,
-        then step: DeskStep
+        usesReserve: Bool, then step: DeskStep
     ) {
         lastStep += 1
         steps[lastStep] = step
         records.append(
             DeskRecord(
                 serial: lastStep, table: table, key: key, value: value, onlyNew: false,
-                ttlMs: ttlMs))
+                ttlMs: ttlMs, usesReserve: usesReserve))
     }
 
     /// Runs the next step after the store has written or refused a `DeskRecord`. False: the serial
@@ -156,7 +166,9 @@ extension AccountDesk {
             if account.state == .active {
                 ready.append((asker, .user(account)))
             } else {
-                end(nil, of: account.id, nowMs: nowMs, then: .user(account), asker: asker)
+                end(
+                    nil, of: account.id, nowMs: nowMs, isBan: true, then: .user(account),
+                    asker: asker)
             }
         case .answer(let answer, let asker): ready.append((asker, isStored ? answer : .busy))
         }
@@ -183,7 +195,7 @@ extension Account {
         return Array(
             """
             {"id":"\(id.text)","email":\(address),"username":"\(name.text)",\
-            "is_active":\(state == .active),"created_at":\(createdAtMs)}
+            "is_active":\(state == .active),"created_at":"\(HTTPDate.rfc3339(epochMs: createdAtMs))"}
             """.utf8)
     }
 
@@ -192,7 +204,7 @@ extension Account {
         Array(
             """
             {"id":"\(Identifier.admin.text)","email":null,"username":"admin","is_active":true,\
-            "created_at":0}
+            "created_at":"\(HTTPDate.rfc3339(epochMs: 0))"}
             """.utf8)
     }
 
@@ -201,6 +213,6 @@ extension Account {
         var text = Array("{\"name\":\"\(name.text)\",\"id\":\"\(id.text)\",\"is_active\":".utf8)
         text += Array((state == .active ? "true" : "false").utf8)
         if state == .deleted { text += Array(",\"is_deleted\":true".utf8) }
-        return text + Array(",\"created_at\":\(createdAtMs)}".utf8)
+        return text + Array(",\"created_at\":\"\(HTTPDate.rfc3339(epochMs: createdAtMs))\"}".utf8)
     }
 }

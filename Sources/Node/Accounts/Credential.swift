@@ -17,15 +17,11 @@ struct Credential: BitwiseCopyable {
     /// The current identity; `.nobody` once the token has expired.
     func asker(atMs nowMs: Int64) -> Asker { nowMs < endsAtMs ? asker : .nobody }
 
-    /// Whether `end` revokes this credential.
-    func isEnded(by end: EarlyEnd, _ owners: OwnerNumbers) -> Bool {
-        guard asker.isSignedIn else { return false }
-        return switch end {
-        case .login(.one(let login, _)): self.login == login.low
-        case .login(.all(let user, _)): owners.identifier(of: asker.principal.rawValue) == user
-        case .key(let key): login == key.low
-        case .applicationKey: asker.rights.contains(.opensTopics)
-        }
+    func isEnded(by ends: EarlyEnds, _ owners: OwnerNumbers) -> Bool {
+        asker.isSignedIn
+            && ends.revoke(
+                login: login, of: owners.identifier(of: asker.principal.rawValue),
+                opensTopics: asker.rights.contains(.opensTopics))
     }
 }
 

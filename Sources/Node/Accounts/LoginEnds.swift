@@ -3,13 +3,38 @@ import Machine
 import Synchronization
 
 /// A revocation of credentials that have not expired yet.
-enum EarlyEnd: Equatable {
-    case login(EndedLogins.End)
-    /// An API key was deleted.
-    case key(Identifier)
+enum EarlyEnd: Hashable {
+    /// A login or an API key, by the lower half of its identifier, which is random.
+    case login(UInt64)
+    /// All credentials of a user.
+    case user(Identifier)
     /// One of the keys in `--token-keys` was withdrawn. The node does not track which key signed
     /// which token, so all application tokens are verified again.
     case applicationKey
+    /// Stands for dropped revocations that an earlier version stored without their user.
+    case everybody
+}
+
+/// The revocations that a shard has not seen yet.
+struct EarlyEnds {
+    private var logins: Set<UInt64> = []
+    private var users: Set<Identifier> = []
+    private var isOfEverybody = false
+    private(set) var hasApplicationKey = false
+
+    mutating func add(_ end: EarlyEnd) {
+        switch end {
+        case .login(let login): logins.insert(login)
+        case .user(let user): users.insert(user)
+        case .applicationKey: hasApplicationKey = true
+        case .everybody: isOfEverybody = true
+        }
+    }
+
+    func revoke(login: UInt64, of user: Identifier, opensTopics: Bool) -> Bool {
+        logins.contains(login) || users.contains(user) || isOfEverybody
+            || (opensTopics && hasApplicationKey)
+    }
 }
 
 /// The logins that were revoked before their tokens expired, shared by all shards.
@@ -18,14 +43,18 @@ enum EarlyEnd: Equatable {
 /// delivers an event, so it sees every acknowledged revocation. This costs one load per token. A
 /// shard reads the revocations only when the counter has changed.
 final class LoginEnds: Sendable {
-    /// A shard that misses more revocations than this clears its cache of verified credentials.
+    /// At this many revocations the older half is dropped.
     private static let recentMax = 4096
 
     private struct State: ~Copyable {
         var ended = EndedLogins()
-        var recent: [EarlyEnd] = []
+        /// Once a revocation is dropped, `wider` stands for it: all credentials of its user. So a
+        /// shard that is far behind ends too many sessions, but not those of other users.
+        var recent: [(end: EarlyEnd, wider: EarlyEnd)] = []
         /// How many revocations were dropped from `recent`.
         var forgotten = 0
+        /// The number of the last dropped revocation that each key stands for.
+        var dropped: [EarlyEnd: Int] = [:]
     }
 
     private let state = Guarded(State())
@@ -34,66 +63,59 @@ final class LoginEnds: Sendable {
     /// Increases with every revocation.
     var changes: Int { count.load(ordering: .acquiring) }
 
-    func isInForce(_ claims: Claims) -> Bool {
-        state.withLock { $0.ended.isInForce(claims) }
+    func read<Answer: Sendable>(_ ask: (borrowing EndedLogins) -> Answer) -> Answer {
+        state.withLock { ask($0.ended) }
     }
 
-    func issueTimeS(for user: Identifier, nowS: UInt64) -> UInt64 {
-        state.withLock { $0.ended.issueTimeS(for: user, nowS: nowS) }
-    }
-
-    /// Revokes one login, or all logins of a user. The caller must store the result.
-    func end(login: Identifier?, of user: Identifier, nowS: UInt64, lifetimeS: UInt64)
-        -> EndedLogins.End
-    {
+    /// Returns the keys of the records that `end` makes needless. Only `AccountDesk` checks refresh
+    /// tokens, so the shards are not notified of a renewal.
+    func apply(_ end: EndedLogins.End, nowS: UInt64) -> [Identifier] {
         state.withLock { state in
-            let end =
-                login.map {
-                    state.ended.end(login: $0, of: user, nowS: nowS, lifetimeS: lifetimeS)
-                } ?? state.ended.endAll(of: user, nowS: nowS)
-            note(.login(end), &state)
-            return end
+            switch end {
+            case .one(let login):
+                note(.login(login.id.low), login.user.map { .user($0) } ?? .everybody, &state)
+            case .all(let user, _): note(.user(user), .user(user), &state)
+            case .renewed: break
+            }
+            return state.ended.apply(end, nowS: nowS)
         }
     }
 
-    /// Applies a revocation from the store.
-    func apply(_ end: EndedLogins.End) {
-        state.withLock { state in
-            state.ended.apply(end)
-            note(.login(end), &state)
-        }
-    }
+    func end(key: StoredKey) { state.withLock { note(.login(key.id.low), .user(key.user), &$0) } }
 
-    /// Redeems a refresh token, which works once. Only `AccountDesk` tracks used tokens, so the
-    /// shards are not notified.
-    func renew(_ claims: Claims, nowS: UInt64) -> EndedLogins.Renewal {
-        state.withLock { state in
-            let renewal = state.ended.renew(claims, nowS: nowS)
-            if case .reused(let end) = renewal { note(.login(end), &state) }
-            return renewal
-        }
-    }
+    func endApplicationKey() { state.withLock { note(.applicationKey, .applicationKey, &$0) } }
 
-    func end(key: Identifier) { state.withLock { note(.key(key), &$0) } }
-
-    func endApplicationKey() { state.withLock { note(.applicationKey, &$0) } }
-
-    private func note(_ end: EarlyEnd, _ state: inout State) {
+    private func note(_ end: EarlyEnd, _ wider: EarlyEnd, _ state: inout State) {
         if state.recent.count >= Self.recentMax {
-            state.forgotten += state.recent.count
-            state.recent.removeAll(keepingCapacity: true)
+            for old in state.recent.prefix(Self.recentMax / 2) {
+                state.forgotten += 1
+                state.dropped[old.wider] = state.forgotten
+            }
+            state.recent.removeFirst(Self.recentMax / 2)
         }
-        state.recent.append(end)
+        state.recent.append((end, wider))
         count.store(state.forgotten + state.recent.count, ordering: .releasing)
     }
 
-    /// Returns the revocations since `seen` and advances `seen`. nil: some of them were already
-    /// dropped.
-    func takeNew(since seen: inout Int) -> [EarlyEnd]? {
+    /// Returns the revocations since `seen` and advances `seen`.
+    func takeNew(since seen: inout Int) -> EarlyEnds {
         state.withLock { state in
-            let from = seen - state.forgotten
+            var ends = EarlyEnds()
+            if seen < state.forgotten {
+                for (wider, number) in state.dropped where number > seen { ends.add(wider) }
+            }
+            for new in state.recent.dropFirst(max(0, seen - state.forgotten)) { ends.add(new.end) }
             seen = state.forgotten + state.recent.count
-            return from < 0 ? nil : Array(state.recent[from...])
+            return ends
+        }
+    }
+
+    /// The revocation of all the user's logins, if there was one since `seen`.
+    func endOfAll(of user: Identifier, since seen: Int) -> EndedLogins.End? {
+        state.withLock { state in
+            let new = state.recent.dropFirst(max(0, seen - state.forgotten))
+            guard new.contains(where: { $0.end == .user(user) }) else { return nil }
+            return .all(user: user, issuedUpToS: state.ended.issueTimeS(for: user, nowS: 0) - 1)
         }
     }
 }

@@ -1,3 +1,4 @@
+import Identity
 import Wire
 
 /// The HTTP reply to a login.
@@ -40,6 +41,11 @@ struct LoginReply {
             status = .unauthorized
             text = Self.error(
                 "The refresh token was used before, or its login has ended: log in with POST /login"
+            )
+        case .tooManyLogins:
+            status = .conflict
+            text = Self.error(
+                "You have renewed or ended \(EndedLogins.ofUserMax) logins in 30 days: send all: true to POST /logout, and log in again"
             )
         case .loggedOut:
             status = .ok

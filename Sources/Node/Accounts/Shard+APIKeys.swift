@@ -76,7 +76,7 @@ extension Shard {
         guard let key = accounts.keyRing.remove(id, of: principal.user) else {
             return replyError(line, shape, .notFound, Self.noSuchKey)
         }
-        accounts.authenticator.end(key: id)
+        accounts.authenticator.end(key: key)
         unsafe state.pointee.wakeAll()
         store(KeyChange(key: key, secret: nil), line, shape)
     }

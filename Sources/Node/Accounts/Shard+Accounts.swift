@@ -283,7 +283,7 @@ extension Shard {
             unsafe record.value.withUnsafeBytes { value in
                 unsafe store(
                     key, value, in: record.table, onlyNew: record.onlyNew,
-                    ttlMs: record.ttlMs
+                    ttlMs: record.ttlMs, usesReserve: record.usesReserve
                 ) {
                     unsafe $0.pointee.recipient = .account(record.serial)
                 }
@@ -298,12 +298,33 @@ extension Shard {
     mutating func accountStored(_ serial: UInt64, _ status: HTTPStatus) {
         guard let desk = unsafe accounts.desk else { return }
         if accounts.storedAtHome.remove(serial) != nil { releaseHome() }
+        let needless = unsafe desk.pointee.needless.removeValue(forKey: serial) ?? []
+        if status == .created { accounts.needlessLogins += needless }
+        removeNeedlessLogins()
         unsafe desk.pointee.storeEnded(
             serial, isStored: status == .created, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
         readLogins()
         // Storing one record may produce another: disabling a user revokes all their logins.
         storeAccounts()
+    }
+
+    /// The records that `end` replaces are deleted in the next turn.
+    mutating func applyFromAnotherNode(_ end: EndedLogins.End) {
+        let needless = accounts.authenticator.apply(end, nowS: turn.wallMs / 1000)
+        accounts.needlessLogins += needless
+        unsafe state.pointee.wakeAll()
+    }
+
+    /// Deletes the records that a stored revocation has replaced. If a mailbox is full, the rest
+    /// waits for the next call.
+    mutating func removeNeedlessLogins() {
+        while let id = accounts.needlessLogins.popLast() {
+            let isSent = unsafe Array(id.text.utf8).withUnsafeBytes {
+                unsafe remove($0, from: ReservedTable.logins, ticket: PendingReplies.noTicket)
+            }
+            if !isSent { return accounts.needlessLogins.append(id) }
+        }
     }
 
     mutating func receiveLogin(_ message: UnsafeRawBufferPointer, from shard: Int) {

@@ -78,7 +78,7 @@ extension Shard {
     ) -> Bool {
         guard mail.pending.hasFree else { return false }
         let work = unsafe TableWork(
-            kind: .addUse, asker: .admin, table: ReservedTable.usage,
+            kind: .addUse, asker: .forUser, table: ReservedTable.usage,
             hash: store.keyspace.hashing.hash(ReservedTable.usage, id), key: id, value: counts)
         switch submit(work, ticket: { $0.mail.pending.ticket(for: .usage) }) {
         case .done: usageSaved()

@@ -30,7 +30,7 @@ enum Caller: Equatable {
 }
 
 /// Why a credential is not accepted.
-enum TokenFault { case missing, expired, notOurs, noAdmin, noKey, ended, tooManyTopics }
+enum TokenFault { case missing, noAdmin, noKey, ended, tooManyTopics, refused(TokenRefusal) }
 
 /// The credential state that all shards share.
 struct SharedCredentials: Sendable {
@@ -147,32 +147,23 @@ struct TokenAuthenticator: ~Copyable {
     @inline(__always)
     var ends: Int { shared.ends.changes }
 
-    /// A login has ended on another node.
-    func apply(_ end: EndedLogins.End) { shared.ends.apply(end) }
+    /// A login was renewed or has ended on another node. Returns the keys of needless records.
+    func apply(_ end: EndedLogins.End, nowS: Int64) -> [Identifier] {
+        shared.ends.apply(end, nowS: UInt64(clamping: nowS))
+    }
 
     /// Whether there are revocations that `takeEnds` has not returned yet. Their streams are still
     /// open.
     var hasEnds: Bool { shared.ends.changes != endsTaken }
 
-    /// The revocations since the last call. nil: some of them were already dropped.
-    mutating func takeEnds() -> [EarlyEnd]? { shared.ends.takeNew(since: &endsTaken) }
+    /// The revocations since the last call.
+    mutating func takeEnds() -> EarlyEnds { shared.ends.takeNew(since: &endsTaken) }
 
     @inline(never)
     private mutating func forgetEnded() {
-        guard let ends = shared.ends.takeNew(since: &endsSeen) else {
-            cache.revokeAll()
-            return longTokens.revokeAll()
-        }
-        for end in ends {
-            switch end {
-            case .login(.one(let login, _)): cache.revoke(login: login)
-            case .login(.all(let user, _)): cache.revoke(user: user)
-            case .key(let key): cache.revoke(credential: key)
-            case .applicationKey:
-                cache.revokeAll()
-                longTokens.revokeAll()
-            }
-        }
+        let ends = shared.ends.takeNew(since: &endsSeen)
+        cache.revoke { ends.revoke(login: $0.login.low, of: $0.user, opensTopics: $0.opensTopics) }
+        if ends.hasApplicationKey { longTokens.revoke { _ in true } }
     }
 
     /// Why `caller` did not accept these header values.
@@ -188,19 +179,23 @@ struct TokenAuthenticator: ~Copyable {
         if APIKey.digest(of: token) != nil { return .noKey }
         let nowS = UInt64(clamping: nowS)
         switch verifier.verify(token, for: .access, nowS: nowS) {
-        case .refused(.expired): return .expired
+        case .refused(.expired): return .refused(.expired)
+        case .refused(.wrongUse): return .refused(.wrongUse)
+        case .refused(.notYetValid): return .refused(.notYetValid)
         case .valid(let claims):
-            if !shared.ends.isInForce(claims) { return .ended }
+            if !isInForce(claims) { return .ended }
             // The token is valid, but for another node.
-            return claims.subject == .admin && !hasAdmin ? .noAdmin : .notOurs
+            return claims.subject == .admin && !hasAdmin ? .noAdmin : .refused(.wrongClaims)
         case .refused: break
         }
         return switch application.verify(token, nowS: nowS, isSigned: signatures.find(token)) {
-        case .refused(.expired): .expired
-        case .refused, .unknownKey: .notOurs
+        case .refused(let why): .refused(why)
+        case .unknownKey: .refused(.wrongSignature)
         case .valid: .tooManyTopics
         }
     }
+
+    private func isInForce(_ claims: Claims) -> Bool { shared.ends.read { $0.isInForce(claims) } }
 
     @inline(never)
     private mutating func verified(
@@ -217,7 +212,7 @@ struct TokenAuthenticator: ~Copyable {
         // In our own tokens, subject and name agree on who is the admin. A name alone must not
         // grant system rights.
         guard isAdmin == (claims.name == .admin), hasAdmin || !isAdmin,
-            shared.ends.isInForce(claims)
+            isInForce(claims)
         else { return .invalid }
         var name: [UInt8] = []
         claims.name.append(to: &name)
@@ -257,7 +252,7 @@ struct TokenAuthenticator: ~Copyable {
     }
 
     /// Revokes a deleted API key. Every shard refuses it from the next request on.
-    func end(key: Identifier) { shared.ends.end(key: key) }
+    func end(key: StoredKey) { shared.ends.end(key: key) }
 
     /// Verifies one of our refresh tokens. `AccountDesk` checks whether it was used before.
     func refreshClaims(_ token: RawSpan, nowS: Int64) -> TokenVerdict {

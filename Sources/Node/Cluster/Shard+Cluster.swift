@@ -215,9 +215,9 @@ extension Shard {
                 if let key = unsafe StoredKey(encoded: Array(record.value)) {
                     accounts.keyRing.adopt(key)
                 }
-            } else {
+            } else if let key = accounts.keyRing.key(id) {
                 accounts.keyRing.remove(id)
-                accounts.authenticator.end(key: id)
+                accounts.authenticator.end(key: key)
                 unsafe state.pointee.wakeAll()
             }
         }
@@ -235,8 +235,7 @@ extension Shard {
             if let id = unsafe Identifier(record.key.bytes),
                 let end = unsafe EndedLogins.End(id, encoded: record.value.bytes)
             {
-                accounts.authenticator.apply(end)
-                unsafe state.pointee.wakeAll()
+                applyFromAnotherNode(end)
             }
         case ReservedTable.settings
         where unsafe record.key.elementsEqual(FunctionLibraries.storedName):

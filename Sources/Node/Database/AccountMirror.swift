@@ -72,7 +72,7 @@ struct AccountMirror {
             known.lastUsedAtMs = key?.lastUsedAtMs ?? 0
             if known == key { return credentials.keys.noteUse(of: id, atMs: known.lastUsedAtMs) }
             credentials.keys.remove(id)
-            credentials.ends.end(key: id)
+            credentials.ends.end(key: known)
             // Event streams that use a revoked API key must end at once, even on a sleeping shard.
             for waker in shardWakers { waker.wake() }
         }

@@ -71,8 +71,8 @@ final class DatabaseThread: @unchecked Sendable {
         }
         // An operator may have disabled a user while this node was down.
         for account in accounts where account.state != .active {
-            mirror.credentials.ends.apply(
-                .all(user: account.id, issuedUpToS: Clock.wallMs() / 1000))
+            let nowS = Clock.wallMs() / 1000
+            _ = mirror.credentials.ends.apply(.all(user: account.id, issuedUpToS: nowS), nowS: nowS)
         }
         log.info(
             "database read", ("accounts", accounts.count), ("keys", mirror.credentials.keys.count))

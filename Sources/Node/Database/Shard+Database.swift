@@ -61,7 +61,7 @@ extension Shard {
             unsafe desk.pointee.adopt(account)
             guard account.state != .active, account.state != former?.state else { continue }
             unsafe desk.pointee.end(
-                nil, of: account.id, nowMs: UInt64(turn.wallMs), then: .loggedOut,
+                nil, of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,
                 asker: LoginAnswer.nobody)
         }
         storeAccounts()

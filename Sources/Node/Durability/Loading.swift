@@ -443,7 +443,7 @@ struct Loading {
             if let id = unsafe Identifier(key.bytes),
                 let end = unsafe EndedLogins.End(id, encoded: value.bytes)
             {
-                loader.credentials.ends.apply(end)
+                _ = loader.credentials.ends.apply(end, nowS: UInt64(clamping: nowMs / 1000))
             }
         }
         unsafe forEach(ReservedTable.apiKeys, at: nowMs) { loader, _, value in

@@ -32,9 +32,7 @@ extension ErrorText {
         case .missing:
             self =
                 "This needs a token: get one with POST /auth/NAME and send it as Authorization: Bearer TOKEN"
-        case .expired: self = "The token has expired: get a new one with POST /auth/NAME"
-        case .notOurs:
-            self = "The token was not signed by this node: get another with POST /auth/NAME"
+        case .refused(let why): self = Self.sentence(why)
         case .noAdmin:
             self =
                 "This node has no ADMIN_PASSWORD any more: an admin's token comes from needletail token --admin"
@@ -43,6 +41,32 @@ extension ErrorText {
             self = "The node holds as many lists of topics as it can: use fewer different ones"
         case .noKey:
             self = "There is no such API key, or its time is over: make one with POST /apikeys"
+        }
+    }
+
+    private static func sentence(_ why: TokenRefusal) -> ErrorText {
+        switch why {
+        case .expired: "The token has expired: get a new one with POST /auth/NAME"
+        case .notYetValid: "The token's nbf or iat is in the future: check the clocks"
+        case .wrongUse: "This is a refresh token: exchange it with POST /token/refresh"
+        case .tooLong: "The token is longer than \(ApplicationVerifier.tokenBytesMax) bytes"
+        case .malformed: "The token is neither a JWT nor an API key: get one with POST /auth/NAME"
+        case .unsupportedHeader:
+            "The token's alg must be HS256, or with --token-keys RS256, ES256 or EdDSA, and it may have no crit"
+        case .wrongSignature:
+            "The token's signature matches no key of this node: check JWT_SECRET and --token-keys, or get a token with POST /auth/NAME"
+        case .wrongClaims:
+            "The token's claims must be a JSON object with each name once, and only the node may use the iss needletail"
+        case .wrongClaim(.sub): "The token needs the claim sub, as a text or a whole number"
+        case .wrongClaim(.exp): "The token needs the claim exp, as a number of seconds since 1970"
+        case .wrongClaim(.nbf): "The token's claim nbf must be a number of seconds since 1970"
+        case .wrongClaim(.iss): "The token's claim iss must be a text, and match any --token-issuer"
+        case .wrongClaim(.aud):
+            "The token's claim aud must be a text or a list of texts, and name any --token-audience"
+        case .wrongClaim(.read): "The token's claim read must be a list of at most 64 topics"
+        case .wrongClaim(.write): "The token's claim write must be a list of at most 64 topics"
+        case .wrongClaim(.authorizationDetails):
+            "The token's claim authorization_details needs actions and exact topics: for a prefix, use the claims read and write"
         }
     }
 }

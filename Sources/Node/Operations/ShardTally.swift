@@ -111,7 +111,7 @@ struct ShardTally: BitwiseCopyable {
         case .created, .accepted, .signedUp, .opened: loginsAccepted &+= 1
         case .wrongSecret, .notAllowed, .badName, .badSecret, .notRenewed: loginsRefused &+= 1
         case .throttled: loginsThrottled &+= 1
-        case .busy, .full: loginsTurnedAway &+= 1
+        case .busy, .full, .tooManyLogins: loginsTurnedAway &+= 1
         case .changed, .loggedOut, .user, .users, .noSuchUser, .nameTaken, .emailTaken: break
         }
     }

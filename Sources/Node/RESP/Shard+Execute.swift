@@ -269,7 +269,7 @@ extension Shard {
     ) -> Command {
         let reach = unsafe writing(context.table, context.asker).reach(at: key)
         return unsafe Command(
-            kind, Key(context.table, key, store.keyspace.hashing), by: context.asker.principal,
+            kind, Key(context.table, key, store.keyspace.hashing), by: context.asker.author,
             reach: reach, value: value, expiry: expiry, condition: condition)
     }
 

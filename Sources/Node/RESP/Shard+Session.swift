@@ -201,8 +201,10 @@ extension Shard {
             }
             // Local Redis clients keep access to records written without a user after they log in.
             // An account alone gives no right to those records.
-            unsafe session.pointee.context.asker =
-                unsafe session.pointee.isTrusted ? caller.asker.adding(.ownerless) : caller.asker
+            var rights: Asker.Rights = unsafe session.pointee.isTrusted ? .ownerless : []
+            // The admin's password stands for `requirepass`, whose records no web page may show.
+            if caller.asker.isAdmin { rights.insert(.writesAsNobody) }
+            unsafe session.pointee.context.asker = caller.asker.adding(rights)
             unsafe applyLogin(line, &session.pointee)
             if let hello {
                 unsafe greet(session, version: hello.version, name: hello.name)

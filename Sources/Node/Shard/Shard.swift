@@ -223,7 +223,10 @@ import Wire
         turn.wallMs = Int64(Clock.wallMs())
         if isLoading { takeLoaded() }
         takeNewRules()
-        if accounts.authenticator.hasEnds { endSessions() }
+        if accounts.authenticator.hasEnds {
+            endSessions()
+            removeNeedlessLogins()
+        }
         let second = turn.wallMs / 1000
         if second != turn.dateSecond {
             rateCommands(overS: second - turn.dateSecond, atS: second)

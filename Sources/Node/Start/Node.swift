@@ -105,7 +105,8 @@ public enum Node {
             log.warn("only the admin may run scripts", ("why", "\(refusal)"))
         }
 
-        let registry = TableRegistry(seed: keyspace.seed)
+        let registry = TableRegistry(
+            seed: keyspace.seed, memoryBytes: settings.memoryBytesMax, quota: keyspace.quota?.limit)
         let options = unsafe state.pointee.options
         options.begin(with: configuration, registry)
         let origin = UInt64.random(in: .min ... .max)
@@ -188,6 +189,7 @@ public enum Node {
         unsafe state.pointee.wakeAll()
         try door.open(exchange, cluster, options, signingKey: accounts.jwtKey)
         logWhoGetsIn(settings, options, bound: bound, directory: directory.path, log)
+        logWhatStrangersRead(registry, log)
         let home = homePage(at: bound, scheme: configuration.requiresTLS ? "https" : "http")
         log.info("listening", ("addr", bound), ("open", home))
         if let respListener { log.info("listening for RESP", ("addr", respListener.text)) }
@@ -322,7 +324,12 @@ public enum Node {
         _ log: Log
     ) {
         switch (options.signup(isLocalMode: settings.isLocalMode), settings.hasAdmin) {
-        case (.open, _): log.info("accounts", ("made_by", "everybody who reaches the node"))
+        case (.open, _):
+            log.info("accounts", ("made_by", "everybody who reaches the node"))
+            guard options.current.quotaBytes == nil else { break }
+            log.warn(
+                "open sign-up without a quota",
+                ("hint", "any stranger can fill the node's memory: give --quota-bytes"))
         case (.local, _):
             log.info(
                 "accounts", ("made_by", "requests from this machine"),
@@ -339,6 +346,16 @@ public enum Node {
                     "set ADMIN_PASSWORD, or print an admin's token: needletail token --admin --dir \(directory)"
                 ))
         }
+    }
+
+    private static func logWhatStrangersRead(_ registry: TableRegistry, _ log: Log) {
+        let others =
+            registry.inherited.read == .open
+            ? "all records, except those written over RESP by the admin or without a login"
+            : "nothing"
+        log.info(
+            "strangers can read", ("public_tables", registry.publicCount),
+            ("in_tables_without_a_rule", others))
     }
 
     private static func warnOfNetworkSettings(

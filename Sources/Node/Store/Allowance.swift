@@ -2,20 +2,25 @@ import Keyspace
 import Machine
 
 /// Limits how many table numbers or content type numbers each user may take. All users share one
-/// supply, which only a restart refills. The admin has no limit.
+/// supply, which only a restart refills. A user may take only as many as stay free for the others.
+/// The admin has no limit.
 final class Allowance: Sendable {
     private let countMax: Int
-    private let counts = Guarded<[UInt32: Int]>([:])
+    private let counts: Guarded<(free: Int, ofUser: [UInt32: Int])>
 
-    init(countMax: Int) { self.countMax = countMax }
+    init(countMax: Int, supply: Int) {
+        self.countMax = countMax
+        counts = Guarded((free: supply, ofUser: [:]))
+    }
 
     /// Counts one more. False: the user has reached the limit.
     func take(for asker: Asker) -> Bool {
         if asker.isAdmin { return true }
         return counts.withLock { counts in
-            let count = counts[asker.principal.rawValue] ?? 0
-            guard count < countMax else { return false }
-            counts[asker.principal.rawValue] = count + 1
+            let count = counts.ofUser[asker.principal.rawValue] ?? 0
+            guard count < min(countMax, counts.free) else { return false }
+            counts.ofUser[asker.principal.rawValue] = count + 1
+            counts.free -= 1
             return true
         }
     }

@@ -31,7 +31,7 @@ import Machine
     ]
 
     /// New types per user.
-    private let allowance = Allowance(countMax: 256)
+    private let allowance = Allowance(countMax: 256, supply: ContentTypes.countMax)
     private let names: Guarded<Names>
     private let texts: UnsafeMutablePointer<UnsafeRawBufferPointer>
 

@@ -17,7 +17,7 @@ enum ReservedTable {
     /// A cleared table and the shard that cleared it → nothing. The record's stamp says up to which
     /// change the table was cleared.
     static let cleared: TableNumber = 3
-    /// Revocations: the identifier of a login or a user → `EndedLogins.End`.
+    /// Renewals and revocations: the identifier of a login or a user → `EndedLogins.End`.
     static let logins: TableNumber = 4
     /// The identifier of an API key → `StoredKey`.
     static let apiKeys: TableNumber = 5

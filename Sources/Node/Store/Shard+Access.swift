@@ -111,26 +111,31 @@ extension Shard {
         -> TableNumber?
     {
         if let known = unsafe table(name, adding: false) { return known }
-        guard writes, mayAddTable(asker) else { return nil }
+        guard writes, unsafe mayWrite(inNew: name, asker), store.registry.allowance.take(for: asker)
+        else { return nil }
         return unsafe table(name, adding: true)
     }
 
+    /// Whether the client could write any key of a table that does not exist yet.
     @inline(never)
-    private mutating func mayAddTable(_ asker: Asker) -> Bool {
-        store.registry.inherited.writing(asker) != .nothing
-            && store.registry.allowance.take(for: asker)
+    private mutating func mayWrite(inNew name: UnsafeRawBufferPointer, _ asker: Asker) -> Bool {
+        let reach = store.registry.inherited.writing(asker)
+        guard reach.contains(.onlyNamed) else { return reach != .nothing }
+        return unsafe Grants.touch(
+            accounts.authenticator.grants.topics(asker.grants), .write, table: name,
+            prefix: UnsafeRawBufferPointer(start: nil, count: 0))
     }
 
     /// The error for a write whose table could not be created.
     @inline(never)
-    mutating func tableRefusal(_ asker: Asker) -> Outcome {
-        let rules = store.registry.inherited
-        return rules.writing(asker) == .nothing
-            ? .error(.forbidden, Self.mayNotWrite(rules, asker))
-            : .error(
-                .insufficientStorage,
-                "A user may create 16384 tables, and a node holds a million: put more keys into fewer tables"
-            )
+    mutating func tableRefusal(_ name: UnsafeRawBufferPointer, _ asker: Asker) -> Outcome {
+        guard unsafe mayWrite(inNew: name, asker) else {
+            return .error(.forbidden, Self.mayNotWrite(store.registry.inherited, asker))
+        }
+        return .error(
+            .insufficientStorage,
+            "You have created your share of tables: put more keys into fewer tables, or ask the admin to create this one"
+        )
     }
 
     /// Why a signed-in client may not read a table or one of its keys.

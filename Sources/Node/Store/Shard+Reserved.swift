@@ -9,13 +9,14 @@ extension Shard {
     /// `note` sets. False: there is no room for the request.
     mutating func store(
         _ key: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer, in table: TableNumber,
-        onlyNew: Bool, ttlMs: Int64 = 0, _ note: (UnsafeMutablePointer<PendingReply>) -> Void
+        onlyNew: Bool, ttlMs: Int64 = 0, usesReserve: Bool = false,
+        _ note: (UnsafeMutablePointer<PendingReply>) -> Void
     ) -> Bool {
         guard mail.pending.hasFree else { return false }
         let place = mail.pending.take(for: Connection.noBlock, [])
         unsafe note(mail.pending.places + Int(place))
         if unsafe store(
-            key, value, in: table, onlyNew: onlyNew, ttlMs: ttlMs,
+            key, value, in: table, onlyNew: onlyNew, ttlMs: ttlMs, usesReserve: usesReserve,
             ticket: mail.pending.ticket(place))
         {
             return true
@@ -40,16 +41,19 @@ extension Shard {
         }
     }
 
-    /// Writes an internal record. The answer goes to `ticket`.
+    /// Writes an internal record. The answer goes to `ticket`. Only settings and records with
+    /// `usesReserve` may take the memory that is kept for the admin.
     mutating func store(
         _ key: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer, in table: TableNumber,
-        onlyNew: Bool, onlyOld: Bool = false, ttlMs: Int64 = 0, ticket: UInt64
+        onlyNew: Bool, onlyOld: Bool = false, ttlMs: Int64 = 0, usesReserve: Bool = false,
+        ticket: UInt64
     ) -> Bool {
         let any: StaticString = "*"
         let star = unsafe UnsafeRawBufferPointer(
             start: any.utf8Start, count: any.utf8CodeUnitCount)
+        let asker: Asker = usesReserve || table == ReservedTable.settings ? .admin : .forUser
         let work = unsafe TableWork(
-            kind: .put, asker: .admin, table: table, hash: store.keyspace.hashing.hash(table, key),
+            kind: .put, asker: asker, table: table, hash: store.keyspace.hashing.hash(table, key),
             ttlMs: ttlMs, key: key, value: value, ifMatch: onlyOld ? star : nil,
             ifNoneMatch: onlyNew ? star : nil)
         switch submit(work, ticket: { _ in ticket }) {

@@ -45,8 +45,8 @@ import Synchronization
     /// The most awaited tables. Each takes a few hundred bytes.
     static let awaitedMax = 16_384
 
-    /// Limits the new tables per user. One user's tables take about 8 MB at most.
-    let allowance = Allowance(countMax: 16_384)
+    /// Limits the tables that users add to the shared space.
+    let allowance: Allowance
 
     private let known: Guarded<Known>
     private let settings = Atomic<Int>(0)
@@ -55,7 +55,24 @@ import Synchronization
     /// The rules of tables that have none of their own.
     var inherited: TableRules { known.withLock { $0.tables.inherited } }
 
-    init(seed: UInt64) {
+    /// How many tables the admin has given the read rule `public`.
+    var publicCount: Int {
+        known.withLock { known in
+            var count = 0
+            for number in 0..<TableNumber(known.tables.count) {
+                if known.tables[number].own.read == .open { count += 1 }
+            }
+            return count
+        }
+    }
+
+    /// A table takes up to 1 KiB that no limit counts, and is kept until the next start. So users
+    /// get tables for a sixteenth of the memory, and each for at most the size of the quota. Three
+    /// quarters of the numbers are left for private spaces and the admin.
+    init(seed: UInt64, memoryBytes: Int = 0, quota: Quota.Amount? = nil) {
+        allowance = Allowance(
+            countMax: min(16_384, quota.map { max(16, min($0.keys, $0.bytes / 1024)) } ?? .max),
+            supply: min(Tables.tablesMax / 4, memoryBytes > 0 ? memoryBytes / 16 / 1024 : .max))
         var tables = Tables(seed: seed)
         ReservedTable.open(in: &tables)
         known = Guarded(Known(tables: tables))

@@ -56,9 +56,7 @@ extension Shard {
         }
     }
 
-    /// `ends` is nil if there were too many revocations to list.
-    private func isEnded(_ credential: Credential, _ ends: [EarlyEnd]?) -> Bool {
-        guard let ends else { return credential.asker.isSignedIn }
-        return ends.contains { credential.isEnded(by: $0, store.owners) }
+    private func isEnded(_ credential: Credential, _ ends: EarlyEnds) -> Bool {
+        credential.isEnded(by: ends, store.owners)
     }
 }

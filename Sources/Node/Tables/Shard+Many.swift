@@ -67,8 +67,8 @@ extension Shard {
         work.consistency = consistency
         work.needsSync = consistency == .strong && kind == .store
         guard let table = unsafe table(name, for: work.asker, writes: kind == .store) else {
-            return kind == .store
-                ? replyOutcome(line, shape, tableRefusal(work.asker))
+            return unsafe kind == .store
+                ? replyOutcome(line, shape, tableRefusal(name, work.asker))
                 : replyError(line, shape, .notFound, .noSuchTable)
         }
         work.table = table

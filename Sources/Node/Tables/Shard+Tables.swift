@@ -43,8 +43,9 @@ extension Shard {
             if work.kind != .put, needsAgreement(nil, consistency, isRead: work.kind == .get) {
                 return unsafe propose(work, inUnknown: path.table, line, shape)
             }
-            return replyOutcome(
-                line, shape, work.kind == .put ? tableRefusal(work.asker) : .keyNotFound)
+            return unsafe replyOutcome(
+                line, shape, work.kind == .put ? tableRefusal(path.table, work.asker) : .keyNotFound
+            )
         }
         // The fast path does not count requests, so it is off when `--rate` applies to all of them.
         if !accounts.rates.countsAll {
@@ -178,6 +179,8 @@ extension Shard {
                 ? Value(.json, work.value)
                 : Value(.bytes, work.value, contentType: work.contentType))
         if work.ttlMs > 0 { command.expiry = .at(turn.wallMs + work.ttlMs) }
+        store.keyspace.sparesReserve = work.asker.rights.contains(.sparesReserve)
+        defer { store.keyspace.sparesReserve = false }
         switch work.kind {
         case .check: return Outcome(status: .ok, body: .none)
         case .get, .put, .listeners: break
@@ -239,7 +242,7 @@ extension Shard {
         if rules.read == .open {
             return .error(
                 work.asker.isSignedIn ? .forbidden : .unauthorized,
-                "This record was imported, or written by a Redis client without a login: only the admin sees it here until the table has a read rule"
+                "This record was imported, or written over RESP by the admin or without a login: only the admin sees it here until the table has a read rule"
             )
         }
         guard work.asker.isSignedIn else {

@@ -84,7 +84,8 @@ extension Shard {
         guard let table = unsafe table(request.table, for: asker, writes: work.kind == .put) else {
             if work.kind != .put, unsafe confirmsAbsence(line, session, request) { return }
             return unsafe send(
-                line, request.id, work.kind == .put ? tableRefusal(asker) : .keyNotFound)
+                line, request.id,
+                work.kind == .put ? tableRefusal(request.table, asker) : .keyNotFound)
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)

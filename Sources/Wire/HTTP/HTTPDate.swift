@@ -36,6 +36,15 @@ public struct HTTPDate: Sendable, BitwiseCopyable {
         place(" GMT", from: 0, count: 4, at: 25)
     }
 
+    /// A time in the format of RFC 3339, in UTC with milliseconds: `1994-11-06T08:49:37.000Z`.
+    public static func rfc3339(epochMs: UInt64) -> String {
+        let ms = Int64(min(epochMs, 253_402_300_799_999))
+        let (year, month, day) = civil(ms / 86_400_000)
+        func two(_ number: Int64) -> String { number < 10 ? "0\(number)" : "\(number)" }
+        let time = "\(two(ms / 3_600_000 % 24)):\(two(ms / 60_000 % 60)):\(two(ms / 1000 % 60))"
+        return "\(year)-\(two(month))-\(two(day))T\(time).\(ms / 100 % 10)\(two(ms % 100))Z"
+    }
+
     /// Year, month and day of a day counted from 1970-01-01, in the Gregorian calendar.
     ///
     /// Counting years from March puts the leap day last, so the first day of a month is a linear
