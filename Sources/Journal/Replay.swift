@@ -26,16 +26,16 @@ public struct Replay {
 
     public init() {}
 
-    /// Keeps an uncommitted transaction's change to a list or a byte value.
+    /// Keeps an uncommitted transaction's change to a value that a later splice may build on.
     public mutating func passOver(
         _ record: borrowing LogRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
         at now: Int64
     ) {
         let isSplice = record.kind == .spliced
         let isUpdate = record.kind == .updated
-        let hasParts = record.valueKind != .json
-        let isString = record.valueKind.isString
-        let isExpired = record.isExpired(at: now) && isString
+        let isShortString = record.isShortString
+        let hasParts = record.valueKind != .json || !isShortString
+        let isExpired = record.isExpired(at: now) && isShortString
         guard isSplice || isUpdate && hasParts, !isExpired else { return }
         let one = unsafe Passed(
             record: Replay.incoming(record, key, owner, contentType),
@@ -56,10 +56,10 @@ public struct Replay {
         }
         var incoming = Replay.incoming(record, key, owner, contentType)
         let isExpired = record.isExpired(at: now)
-        // A later record may extend the expiry of a list or a collection without repeating its
-        // value. So an expired one is still loaded: it is invisible, and the keyspace removes it
-        // later.
-        if isExpired, record.valueKind.isString { incoming.expire() }
+        // A later record may extend the expiry of any value but a short string without repeating
+        // the value. So an expired one is still loaded: it is invisible, and the keyspace removes
+        // it later.
+        if isExpired, record.isShortString { incoming.expire() }
         guard record.kind == .spliced, !incoming.isTombstone else {
             return keyspace.apply(incoming, at: now, isLogged: false)
         }
@@ -116,6 +116,13 @@ public struct Replay {
             }
         }
         return !steps.isEmpty
+    }
+}
+
+extension LogRecord {
+    /// Whether this is a whole string that is logged again whenever its expiry changes.
+    fileprivate var isShortString: Bool {
+        unsafe kind == .updated && valueKind.isString && value.count < Record.roomyFrom
     }
 }
 

@@ -9,7 +9,7 @@ extension Keyspace {
         let splice = command.splice
         let before = get(command.key, at: now)?.valueCount ?? 0
         guard unsafe before - splice.removed + splice.inserted.count <= writtenBytesMax
-        else { return Reply(.tooLarge) }
+        else { return Reply(.grownTooLarge) }
         begin(expecting: roomExpected(splice, before: before))
         let ref = liveOrTombstone(command.key, at: now)
         guard ref != 0, case let live = records[ref], !live.isTombstone, live.kind == .bytes
@@ -22,7 +22,11 @@ extension Keyspace {
         guard let record = makeBytes(splice, head, command.key, over: ref, live)
         else { return Reply(.outOfMemory) }
         let position = note(.updated, record, version: head.version, stamp: head.stamp)
-        spliced = SplicedChange(position: position, base: base, splice: splice)
+        // Replay drops a short string that has expired, so a later expiry must not depend on one.
+        // Therefore the change that makes a string roomy is logged whole.
+        if head.isRoomy(before) == head.isRoomy(record.valueCount) {
+            spliced = SplicedChange(position: position, base: base, splice: splice)
+        }
         return Reply(.updated, record, position: position)
     }
 
@@ -45,8 +49,10 @@ extension Keyspace {
         let old = live.blockBytes
         let new = unsafe head.blockBytes(key.bytes.count, count)
         // A record that was never updated has no creation stamp field, so it cannot change in
-        // place.
-        let mayStay = growth >= 0 && live.has(Record.Flag.created)
+        // place. Nor can one that now needs an expiry field.
+        let mayStay =
+            growth >= 0 && live.has(Record.Flag.created)
+            && live.has(Record.Flag.expires) == (head.expiresAt != 0 || head.isRoomy(count))
         // Cleaning frees memory that this call's changes point to, so it must run before the first
         // change. It moves no large block, so `live` stays valid.
         if settings.memoryBytesMax > 0, arena.isLarge(ref),

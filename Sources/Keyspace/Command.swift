@@ -167,6 +167,8 @@ public struct Reply {
         case overQuota
         /// The key or the value is longer than can be stored.
         case tooLarge
+        /// The change would make a list or a string longer than can be stored.
+        case grownTooLarge
         /// The log cannot accept the write, so it was not applied. The shard sets this status, not
         /// the keyspace.
         case unwritable

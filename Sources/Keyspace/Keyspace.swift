@@ -105,6 +105,9 @@ public struct Keyspace: ~Copyable {
     public private(set) var changeCount = 0
     /// The most recent splice. Its bytes are valid as long as those of the command.
     public internal(set) var spliced = SplicedChange.none
+    /// The hashes of strings that became roomy by a splice in a log of an earlier version. Their
+    /// next expiry is logged with the value. See `spliceBytes`.
+    var grownInOldLog = Set<UInt64>()
     /// Live records of all tables.
     public internal(set) var count = 0
     /// Cleared tables that still have records to remove, in stamp order.
@@ -220,6 +223,12 @@ public struct Keyspace: ~Copyable {
         guard isVisible(record, at: now) else { return nil }
         if tracksRecency { record.touch(recency) }
         return record
+    }
+
+    /// The record whose key has this hash.
+    public mutating func record(withHash hash: UInt64, at now: Int64) -> Record? {
+        let ref = index.find(hash: hash) { !$0.isTombstone }
+        return ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
     }
 
     /// The state of a key. It remains available after a deletion, as long as the tombstone is kept.

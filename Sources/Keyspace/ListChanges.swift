@@ -59,7 +59,7 @@ extension Keyspace {
         let used = (before?.used ?? 0) - splice.removed + inserted
         let count = (before?.count ?? 0) + splice.countChange
         if count == 0 { return delete(command, at: now) }
-        guard used <= writtenBytesMax / 2 else { return Reply(.tooLarge) }
+        guard used <= writtenBytesMax / 2 else { return Reply(.grownTooLarge) }
 
         begin(expecting: Record.fixedBytes + 32 + keyCount + 2 * used)
         let ref = liveOrTombstone(command.key, at: now)
@@ -97,11 +97,11 @@ extension Keyspace {
         let key = incoming.key
         let before = get(key, at: now)?.valueCount ?? 0
         let kind = incoming.value.kind
-        let isOfBytes = kind == .bytes
+        let isOfBytes = kind.isString
         let inserted = unsafe splice.inserted.count
         let room =
             switch kind {
-            case .bytes: roomExpected(splice, before: before)
+            case .bytes, .json: roomExpected(splice, before: before)
             case .list: unsafe Record.fixedBytes + 32 + key.bytes.count + 2 * (before + inserted)
             default: roomForEdits(inserted, before: before)
             }
@@ -126,6 +126,7 @@ extension Keyspace {
             : unsafe ListForm(live.value).fits(splice)
         guard fits else { return .changed }
         var head = live.head
+        let wasRoomy = head.isRoomy(live.valueCount)
         head.stamp = incoming.stamp
         head.version = min(incoming.version, Record.versionMax)
         let made =
@@ -133,6 +134,7 @@ extension Keyspace {
             ? makeBytes(splice, head, key, over: ref, live)
             : make(splice, head, key, over: ref, live)
         guard let record = made else { return .outOfMemory }
+        if isOfBytes, !wasRoomy, head.isRoomy(record.valueCount) { grownInOldLog.insert(key.hash) }
         note(.updated, record, version: head.version, stamp: head.stamp, logged: isLogged)
         return .taken
     }

@@ -139,9 +139,9 @@ public struct Record: Equatable {
     /// The fourth kind: a collection of members. With the tombstone flag it marks a filler instead:
     /// the space left over where a record shrank.
     @usableFromInline static let membersKind: UInt8 = 3
-    /// From this size on, a collection's header always has room for an expiry and a creation stamp,
-    /// so adding them never requires a rewrite.
-    static let roomyFrom = 2048
+    /// From this size on, a record's header always has room for an expiry and a creation stamp. So
+    /// a new expiry neither rewrites the value nor logs it.
+    public static let roomyFrom = 2048
     /// 38 bits hold the version.
     public static let versionMax: UInt64 = 1 << 38 - 1
 
@@ -195,9 +195,7 @@ extension Record {
         }
 
         @inline(__always)
-        func isRoomy(_ valueCount: Int) -> Bool {
-            valueCount >= Record.roomyFrom && kind.rawValue >= ValueKind.list.rawValue
-        }
+        func isRoomy(_ valueCount: Int) -> Bool { valueCount >= Record.roomyFrom }
     }
 
     @inline(__always)

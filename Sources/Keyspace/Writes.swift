@@ -61,7 +61,9 @@ extension Keyspace {
         head.stamp = clock.next(at: now)
         head.version = min(head.version + 1, Record.versionMax)
         head.expiresAt = expiry(command.expiry, live)
-        if head.isRoomy(live.valueCount), live.hasRoomForExpiry {
+        if head.isRoomy(live.valueCount), live.hasRoomForExpiry,
+            grownInOldLog.remove(command.key.hash) == nil
+        {
             // The value is neither moved nor logged.
             let base = live.stamp
             _ = end(ref, of: command.key, at: head.expiresAt)

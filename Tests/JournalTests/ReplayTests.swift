@@ -38,6 +38,14 @@ import Testing
             }
         }
 
+        /// Removes the key's expiry. True: the log would get the value again.
+        func persistLogsValue() -> Bool {
+            Array("key".utf8).withUnsafeBytes { key in
+                let reply = keyspace.run(Command(.expire, Key(0, key, keyspace.hashing)), at: now)
+                return keyspace.spliced.position != reply.position
+            }
+        }
+
         var list: [String]? {
             Array("key".utf8).withUnsafeBytes { key in
                 guard let record = keyspace.get(Key(0, key, keyspace.hashing), at: now),
@@ -83,6 +91,15 @@ import Testing
         sample.version = stamp
         sample.owner = .anonymous
         return sample
+    }
+
+    @Test func `no expiry builds on a short string that an old log has made long`() throws {
+        let loader = try Loader()
+        var (short, more) = (Self.whole("a", at: 1), Self.push("a", onto: 1, at: 2))
+        (short.valueKind, more.valueKind) = (.bytes, .bytes)
+        more.value = String(repeating: "x", count: 3000)
+        #expect([loader.take(short), loader.take(more)] == [.taken, .taken])
+        #expect([loader.persistLogsValue(), loader.persistLogsValue()] == [true, false])
     }
 
     @Test func `a change is made on the list it was made on, once, however often it comes`() throws

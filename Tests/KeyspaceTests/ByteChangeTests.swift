@@ -16,17 +16,24 @@ import Testing
                 command.value.kind = .bytes
                 command.splice = ListSplice(
                     place: range.lowerBound, removed: range.count, inserted: new, countChange: 0)
+                let before = shard.space.get(command.key, at: shard.now)?.valueCount ?? 0
                 let reply = shard.space.run(command, at: shard.now)
                 if let record = reply.record, reply.status == .updated, let other {
                     let spliced = shard.space.spliced
-                    #expect(spliced.position == reply.position)
+                    // Only the change that makes the value roomy is logged whole.
+                    let isWhole = before < Record.roomyFrom && record.valueCount >= Record.roomyFrom
+                    #expect((spliced.position != reply.position) == isWhole)
                     let incoming = Incoming(
-                        Key(0, key, other.space.hashing), Value(.bytes, new),
+                        Key(0, key, other.space.hashing),
+                        Value(.bytes, isWhole ? record.value : new),
                         version: record.version, stamp: record.stamp, created: record.created,
                         owner: record.owner)
                     for expected in [Keyspace.Applied.taken, .stale] {
-                        let applied = other.space.apply(
-                            incoming, splicing: spliced.splice, on: spliced.base, at: other.now)
+                        let applied =
+                            isWhole
+                            ? other.space.apply(incoming, at: other.now, isLogged: false)
+                            : other.space.apply(
+                                incoming, splicing: spliced.splice, on: spliced.base, at: other.now)
                         #expect(applied == expected)
                     }
                 }

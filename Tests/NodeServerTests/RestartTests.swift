@@ -340,6 +340,47 @@ import Testing
         drain(second)
     }
 
+    @Test(arguments: NodeShape.few)
+    func `a new expiry is logged without the value, and holds after a kill`(_ shape: NodeShape)
+        throws
+    {
+        let home = try Home()
+        let first = try shape.start(directory: home.data)
+        let alice = Caller(try first.connect(), try first.token("alice", "alice's secret"))
+        let value = String(repeating: "x", count: 100_000)
+        expect(201, try alice.put("/default/key/json", "\"\(value)\""))
+        let redis = try RESPCaller(first)
+        for words in [
+            ["AUTH", "alice", "alice's secret"], ["MULTI"], ["SET", "text", value, "PX", "50"],
+            ["SET", "grown", "x", "PX", "50"], ["APPEND", "grown", value], ["SET", "gone", value],
+            ["PEXPIRE", "json", "50"], ["PERSIST", "text"], ["PERSIST", "grown"],
+            ["PERSIST", "json"], ["PEXPIRE", "gone", "50"], ["EXEC"],
+        ] {
+            #expect(try !redis.ask(words).contains("-"))
+        }
+        func logged() throws -> Int {
+            try #require(first.ask("GET", "/metrics").json?["wal_size"]?.int)
+        }
+        let before = try logged()
+        for seconds in 1000..<1020 {
+            #expect(try redis.ask("EXPIRE", "json", "\(seconds)") == "1")
+            #expect(try redis.ask("GETEX", "text", "EX", "\(seconds)") == value)
+        }
+        #expect(becomes { (try? redis.ask("EXISTS", "gone")) == "0" })
+        #expect(try (1..<100_000).contains(logged() - before))
+        kill(first)
+        let second = try shape.start(directory: home.data)
+        let again = try RESPCaller(second)
+        for (key, text) in [
+            ("json", value), ("text", value), ("grown", "x" + value), ("gone", "nil"),
+        ] {
+            #expect(try again.ask("GET", key) == text, "\(key)")
+        }
+        #expect(try Int(again.ask("TTL", "json")) ?? 0 > 900)
+        #expect(try again.ask("TTL", "grown") == "-1")
+        drain(second)
+    }
+
     @Test func `damage refuses the start with the file, the place and what to do`() throws {
         let home = try Home()
         let shape = NodeShape(io: .epoll, shards: 1)

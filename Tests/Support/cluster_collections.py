@@ -3,9 +3,9 @@ import random
 import time
 from contextlib import closing, suppress
 
-from cluster_nodes import Redis, Refusal, eventually
+from cluster_nodes import ADMIN, Redis, Refusal, eventually
 from cluster_operation import gauge
-from cluster_promises import BRIEF, LONG, same, settle
+from cluster_promises import BRIEF, LONG, log_in, same, settle
 from durable_node import Failure
 
 NAMES = [f"member {number:040}" for number in range(2000)]
@@ -70,6 +70,24 @@ def a_long_collection_travels_as_its_changes(nodes, spare):
         if (count := sent_bytes(nodes) - before) < 150 * 200:
             return
     raise Failure(f"150 small changes took {count} bytes")
+
+
+@BRIEF.append
+def the_expiry_of_a_long_string_travels_without_the_string(nodes, spare):
+    text = "t" * 100_000
+    nodes[0].redis("SET", "lasting", text)
+    nodes[0].expect(201, "PUT", "/default/key/lasting-json", {"value": text}, log_in(nodes[0], "admin", ADMIN))
+    for attempt in range(10):
+        settle(nodes)
+        before, end = sent_bytes(nodes), 4_000_000_000 + attempt
+        for key in ["lasting", "lasting-json"]:
+            with closing(Redis(nodes[0])) as redis:
+                redis.pipeline(("EXPIRE", key, 1000), ("PERSIST", key), ("EXPIREAT", key, end))
+            settle(nodes)
+            same([(node.redis("EXPIRETIME", key), node.redis("STRLEN", key)) for node in nodes], [(end, len(text))] * 3)
+        if (count := sent_bytes(nodes) - before) < len(text):
+            return
+    raise Failure(f"six expiries took {count} bytes")
 
 
 @BRIEF.append

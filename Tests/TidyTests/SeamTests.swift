@@ -13,7 +13,7 @@ private let parts: [String: String] = [
 /// folder may use every member.
 private let allowedFolders: [String: [String]] = [
     "turn.nowMs": [], "turn.wallMs": [], "turn.number": [], "turn.startNs": [], "turn.date": [],
-    "turn.shareStartNs": ["RESP"],
+    "turn.shareStartNs": ["RESP"], "turn.isClockDue": ["RESP"],
     "figures.tally": [], "figures.shown": ["RESP", "Streams"],
 
     "transport.slotCount": ["Streams", "Tables"],
@@ -31,7 +31,7 @@ private let allowedFolders: [String: [String]] = [
     "store.commitPoint": [], "store.durability": [],
     "store.contentTypes": ["Cluster", "Durability", "Tables"],
     "store.ownSpaceKeys": ["Durability", "Operations"],
-    "store.keeper": ["Cluster", "Durability"],
+    "store.keeper": ["Cluster", "Durability"], "store.isJournalBehind": ["Durability", "RESP"],
     // The cluster replicates a shard's records to other nodes.
     "store.peers": ["Cluster", "Durability", "Operations"],
     "store.logMark": ["RESP"], "store.heldTables": ["Streams"],
@@ -62,7 +62,7 @@ private let allowedFolders: [String: [String]] = [
     "http.socketSerial": ["WebSocket"], "http.plainTable": ["Tables"],
 
     // The store tells a command which write its reply reveals.
-    "resp.revealedWrite": ["Store"], "resp.stalled": ["Mail"],
+    "resp.revealedWrite": ["Store"], "resp.stalled": ["Mail"], "resp.continues": ["Store"],
 ]
 
 /// `self.store.keeper` and `shard.store.keeper` count, `start.accounts.jwtKey` does not. Swift

@@ -16,6 +16,10 @@ import Wire
         case walking
         /// All rows were handed to the worker. Waits until all shards have come this far.
         case walked
+        /// No long writer begins here. Waits for the last one in progress to end.
+        case calming
+        /// No long writer is in progress here. Waits until this is true of all shards.
+        case calm
         /// No transaction begins here. Waits for the last one in progress to end.
         case settling
         /// No transaction is in progress here. Waits until this is true of all shards.
@@ -106,8 +110,18 @@ extension Shard {
     /// progress on any shard. The part of the log that belongs to the snapshot ends there.
     private mutating func continueEnding(_ snapshotter: Snapshotter) {
         let stage = unsafe store.durability.signals.pointee.stage.load(ordering: .acquiring)
-        if snapshots.walk.stage == .walked, stage == .settling {
-            store.transactions.isBlockedBySnapshot = true
+        if snapshots.walk.stage == .walked, stage == .calming {
+            store.transactions.blocksLongWriters = true
+            snapshots.walk.stage = .calming
+        }
+        if snapshots.walk.stage == .calming, store.transactions.longWriters == 0 {
+            snapshots.walk.stage = .calm
+            snapshotter.calmed()
+        }
+        if snapshots.walk.stage == .calm,
+            unsafe store.durability.signals.pointee.stage.load(ordering: .acquiring) == .settling
+        {
+            store.transactions.blocksAllWriters = true
             snapshots.walk.stage = .settling
         }
         if snapshots.walk.stage == .settling, store.transactions.activeWriters == 0 {
@@ -118,9 +132,6 @@ extension Shard {
             unsafe store.durability.signals.pointee.stage.load(ordering: .acquiring) == .ending,
             let keeper = unsafe store.keeper
         {
-            // Long commands that have begun to write must be complete in the snapshot's log, too.
-            store.transactions.blocksSlicedWriters = store.transactions.slicedWriters > 0
-            if store.transactions.blocksSlicedWriters { return }
             snapshots.walk.stage = .ended
             unsafe snapshots.walk.end = keeper.pointee.writer.appended
             unsafe keeper.pointee.wantSync(
@@ -131,13 +142,14 @@ extension Shard {
             unsafe store.durability.signals.pointee.stage.load(ordering: .acquiring) == .syncing
         {
             snapshots.walk.stage = .syncing
-            beginAwaitingSnapshot()
+            unblockWriters()
         }
     }
 
     /// Whether the next turn should begin without sleeping.
     var snapshotContinues: Bool {
         mutating get {
+            if snapshots.walk.stage == .calming { return store.transactions.longWriters == 0 }
             if snapshots.walk.stage == .settling { return store.transactions.activeWriters == 0 }
             // After the last record, the scan only waits for the worker to write its rows. The
             // worker wakes the shard when it returns them.
@@ -232,15 +244,48 @@ extension Shard {
     mutating func noteLogGrowth() {
         guard let keeper = unsafe store.keeper else { return }
         let written = unsafe keeper.pointee.writer.bytesWritten
-        guard written != snapshots.countedLogBytes else { return }
+        // During a snapshot the growth of other shards' logs matters, too.
+        let isWatching = store.isJournalBehind || snapshots.walk.stage != .none
+        guard written != snapshots.countedLogBytes || isWatching else { return }
         let total = unsafe store.durability.signals.pointee.logBytes
             .add(written &- snapshots.countedLogBytes, ordering: .relaxed).newValue
         snapshots.countedLogBytes = written
         // Keys are spread evenly, so each of the other shards has about as many bytes.
         let recordBytes = unsafe store.keyspace.liveBytes * state.pointee.shardCount
-        if total >= store.durability.snapshotDueBytes(recordBytes: recordBytes) {
-            requestSnapshot()
-        }
+        let dueBytes = store.durability.snapshotDueBytes(recordBytes: recordBytes)
+        if total >= dueBytes { requestSnapshot() }
+        store.isJournalBehind =
+            unsafe total >= 2 * dueBytes + UInt64(Self.lateBytesMax)
+            && store.durability.signals.pointee.isRunning
+    }
+
+    /// What each user may still log once the log is this far beyond twice its bound.
+    private static var lateBytesMax: Int { 32 << 20 }
+    static var heldBack: StaticString {
+        "TRYAGAIN you write faster than snapshots shorten the log: try again when this one has ended"
+    }
+
+    @inline(never)
+    mutating func countLateWrite(_ command: borrowing Command) {
+        let user = command.principal
+        guard user.rawValue >= Principal.firstNamed else { return }
+        let bytes =
+            unsafe LogRecord.overheadBytesMax + command.key.bytes.count + command.value.bytes.count
+            + command.splice.inserted.count
+        store.durability.snapshotter?.lateBytes.withLock { $0[user, default: 0] += bytes }
+    }
+
+    /// Whether a user's writes are refused until the running snapshot has ended. A transaction that
+    /// `isMidway` may go on for as much as its effort allowed it to log.
+    @inline(__always)
+    mutating func isHeldBack(_ asker: Asker, isMidway: Bool = false) -> Bool {
+        store.isJournalBehind && asker.isOrdinaryUser && hasWrittenTooMuch(asker, isMidway)
+    }
+
+    @inline(never)
+    private mutating func hasWrittenTooMuch(_ asker: Asker, _ isMidway: Bool) -> Bool {
+        let bytes = store.durability.snapshotter?.lateBytes.withLock { $0[asker.principal] }
+        return bytes ?? 0 > Self.lateBytesMax + (isMidway ? 256 * Weighing.effortUsMax : 0)
     }
 
     mutating func requestSnapshot() {

@@ -11,9 +11,10 @@ import Synchronization
 ///    have, a worker creates the file.
 /// 2. Each shard walks its records and hands them over in rows, which the worker packs and writes
 ///    (`walked`).
-/// 3. No shard begins a transaction until none is in progress anywhere (`settled`). Then each
-///    reports how far its log goes (`ended`). So every transaction that a walk has seen is
-///    complete, and nobody has to look up its outcome in logs that are deleted by then.
+/// 3. No shard begins a long transaction until none is in progress anywhere (`calmed`), and then
+///    the same for short ones (`settled`). Then each reports how far its log goes (`ended`). So
+///    every transaction that a walk has seen is complete, and nobody has to look up its outcome in
+///    logs that are deleted by then.
 /// 4. Once every log is synced up to there (`synced`), the worker finishes the file, replaces the
 ///    previous snapshot, writes the manifest, and removes files that are no longer needed.
 @safe final class Snapshotter: @unchecked Sendable {
@@ -51,6 +52,9 @@ import Synchronization
 
     /// The pause after a failed snapshot.
     private static let retryAfterMs: UInt64 = 60_000
+    /// The bytes that each user has logged while the log was far beyond its bound, during this
+    /// snapshot.
+    let lateBytes = Guarded<[Principal: Int]>([:])
     private let disk: FileDisk
     private let epoch: Epoch
     private let state: Guarded<State>
@@ -111,7 +115,10 @@ import Synchronization
     }
 
     /// Called when a shard has scanned all its records.
-    func walked() { count(then: .settling) }
+    func walked() { count(then: .calming) }
+
+    /// Called when a shard has no long writer in progress and blocks new ones.
+    func calmed() { count(then: .settling) }
 
     /// Called when a shard has no transaction in progress and blocks new ones.
     func settled() { count(then: .ending) }
@@ -262,6 +269,7 @@ import Synchronization
             }
             state.run = nil
         }
+        lateBytes.withLock { $0 = [:] }
         unsafe signals.pointee.stage.store(.idle, ordering: .releasing)
         unsafe signals.pointee.ended.add(1, ordering: .releasing)
         wakeAll()
@@ -273,7 +281,7 @@ import Synchronization
 @safe struct SnapshotSignals: ~Copyable {
     /// The stage of the running snapshot.
     enum Stage: UInt8, AtomicRepresentable {
-        case idle, beginning, walking, settling, ending, syncing, finishing
+        case idle, beginning, walking, calming, settling, ending, syncing, finishing
     }
 
     /// The number of the running or last snapshot. Shards compare it with the last one that they

@@ -365,6 +365,7 @@ extension Shard {
             let reader = unsafe state.pointee.mailboxes[from * shards + number].reader
             // Reads that follow each other are answered together.
             var asked = 0
+            var (count, endNs) = (Int32(0), UInt64(0))
             if !reader.isEmpty { takeNewRules() }
             while let message = unsafe reader.next() {
                 figures.tally.messages &+= 1
@@ -379,6 +380,7 @@ extension Shard {
                 answerAskedReads(asked, from: from)
                 asked = 0
                 unsafe receive(message, from: from)
+                if isLoopOver(&count, &endNs) { break }
             }
             answerAskedReads(asked, from: from)
             reader.consume()

@@ -39,6 +39,8 @@ import Machine
         /// Links to the patterns in the same bucket by `fixedHash`.
         var laterPattern = Channels.none
         var earlierPattern = Channels.none
+        /// The user whose share pays for comparing this pattern.
+        var payer: Principal? = nil
     }
 
     private struct Subscription: BitwiseCopyable {
@@ -84,6 +86,9 @@ import Machine
     private(set) var patternCount = 0
     /// Subscribers whose connections are closed.
     private var leaving: [UInt32] = []
+    /// The work of comparing a channel with all patterns of users: a unit takes up to about ten
+    /// microseconds.
+    private var comparing = FairShares(countMax: 4096)
 
     init(hashing: KeyHash) { self.hashing = hashing }
 
@@ -98,6 +103,7 @@ import Machine
     }
 
     var isEmpty: Bool { names.count == 0 }
+    var nameCount: Int { names.count }
 
     // MARK: Subscribers
 
@@ -156,6 +162,20 @@ import Machine
         if subscriber != Self.none, find(subscriber, name) != Self.none { return nil }
         return Self.subscriptionBytes
     }
+
+    /// Adds a pattern that must be compared, unless it exists, at the cost of a user's share. A
+    /// subscription to it must follow. False: the share is used up.
+    mutating func add(pattern: UnsafeRawBufferPointer, for user: Principal) -> Bool {
+        guard unsafe find(pattern, kind: .pattern) == Self.none else { return true }
+        guard comparing.take(Self.units(pattern.count), for: UInt64(user.rawValue)) else {
+            return false
+        }
+        let number = unsafe add(pattern, kind: .pattern)
+        unsafe names.place(number).pointee.payer = user
+        return true
+    }
+
+    private static func units(_ patternBytes: Int) -> Int { 1 + patternBytes / 128 }
 
     /// Adds a subscription, which must not exist yet.
     mutating func subscribe(
@@ -423,6 +443,9 @@ import Machine
             unsafe names.place(at).pointee.next = name.next
         }
         if name.isPattern {
+            if let payer = name.payer {
+                unsafe comparing.give(Self.units(name.bytes.count), from: UInt64(payer.rawValue))
+            }
             patternCount -= 1
             fixedCounts[Int(name.fixedCount)] -= 1
             if name.earlierPattern == Self.none {

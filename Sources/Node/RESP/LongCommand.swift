@@ -17,8 +17,8 @@ import Wire
         case whole
         /// The command's client has disconnected.
         case abandoned
-        /// The command's keys have changed too often.
-        case overtaken
+        /// The command ends with this error, before it has changed anything.
+        case refused(StaticString)
     }
 
     let head: Message.Command
@@ -94,7 +94,7 @@ import Wire
 /// Runs long commands in slices.
 extension Shard {
     /// A command that is estimated to take longer runs in slices.
-    private static var longEffortUs: Int { 200 }
+    static var longEffortUs: Int { 200 }
     /// The same threshold for all commands of a transaction together.
     private static var longQueueEffortUs: Int { 2000 }
     /// The time that each turn has for slices.
@@ -119,117 +119,18 @@ extension Shard {
     /// How often a union and its like may begin. Otherwise sources that expire one after
     /// another would keep all its keys locked.
     private static var beginningsMax: Int { 4 }
+    private static var overtaken: StaticString {
+        "ERR the command's keys keep expiring or being evicted while it runs: try again"
+    }
 
     // MARK: How long
-
-    /// Estimates how many microseconds a command takes.
-    mutating func effort(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
-    ) -> Int {
-        switch facts.command {
-        case .lindex, .lset, .ltrim, .lrem, .linsert, .lpos, .lrange:
-            return effortOfWalk(facts, words, context)
-        case .keys:
-            // A pattern may be compared at every position of a key.
-            return store.keyspace.count(of: context.table) * max(8, unsafe words[1].count) / 64
-        // Assume the worst case: an earlier command of the transaction may still write the strings.
-        case .lcs: return 10_000
-        case .copy, .rename, .renamenx:
-            let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
-            return (store.keyspace.get(key, at: turn.wallMs)?.valueCount ?? 0) / 4096 + 2
-        case .strlen, .getrange, .substr, .object:
-            let name = unsafe words[facts.command == .object ? words.count - 1 : 1]
-            let key = unsafe Key(context.table, name, store.keyspace.hashing)
-            guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind == .json else {
-                return 1
-            }
-            // A JSON string is decoded as a whole.
-            return record.valueCount / 64 + 1
-        case .hscan, .sscan, .zscan: return effortOfScan(words, context)
-        case .sort, .sortRO:
-            let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
-            guard let record = store.keyspace.get(key, at: turn.wallMs) else { return 1 }
-            if record.kind == .list { return unsafe ListForm(record.value).count / 4 + 1 }
-            return record.kind.hasMembers ? unsafe Members(record.value).count / 4 + 1 : 1
-        case .lpop, .rpop:
-            guard words.count > 2, let count = unsafe RESPNumber.integer(words[2]) else { return 1 }
-            let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
-            guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind == .list else {
-                return 1
-            }
-            return Int(max(0, min(count, Int64(unsafe ListForm(record.value).count)))) / 128 + 1
-        default:
-            if facts.flags.contains(.walks), !facts.flags.contains(.blocking) {
-                return effortOfMembers(facts, words, context)
-            }
-            return words.count / 2 + 1
-        }
-    }
-
-    /// A command may visit all members of its collections, or only those that it returns.
-    private mutating func effortOfMembers(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
-    ) -> Int {
-        // The command is refused at once. It must not wait with its target locked.
-        if facts.storesResult, unsafe !mayOverwrite(words[1], context) { return 1 }
-        let draws: Bool =
-            switch facts.command {
-            case .hrandfield, .srandmember, .zrandmember: true
-            default: false
-            }
-        // Members processed per microsecond.
-        let speed = facts.hasOneKey && !facts.flags.contains(.write) ? 32 : 4
-        var effort = 0
-        for place in facts.keys(words) {
-            guard let members = unsafe peekMembers(words[place], context.table) else { continue }
-            // A reply or a result copies about 4 KiB per microsecond.
-            let copyUs = facts.walksMembers ? members.bytes / 4096 : 0
-            let isMany = draws || members.count / speed + copyUs > Self.longEffortUs
-            let count = isMany && facts.hasOneKey ? reach(of: facts, words, in: members) : nil
-            let visited = count ?? members.count
-            effort += visited / speed + 1
-            if copyUs > 0 { effort += copyUs * visited / max(1, members.count) }
-            if members.hasExpired(at: turn.wallMs) { effort += members.count }
-        }
-        return max(1, effort)
-    }
-
-    private mutating func effortOfWalk(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
-    ) -> Int {
-        let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
-        guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind == .list else {
-            return 1
-        }
-        let count = unsafe ListForm(record.value).count
-        if facts.command == .lindex || facts.command == .lset || facts.command == .lrange,
-            let index = unsafe RESPNumber.integer(words[2])
-        {
-            var fromStart = index < 0 ? Int64(count) + index : index
-            guard fromStart < Int64(count) else { return 1 }
-            if facts.command == .lrange {
-                fromStart = max(0, fromStart)
-                guard let last = unsafe RESPNumber.integer(words[3]) else { return 1 }
-                let end = min(Int64(count) - 1, last < 0 ? Int64(count) + last : last) + 1
-                guard end > fromStart else { return 1 }
-                // Both ends of the range are searched from the nearer end of the list.
-                let walked =
-                    min(fromStart, Int64(count) - fromStart) + min(end, Int64(count) - end)
-                let used = unsafe ListForm(record.value).used
-                let copied = Int(end - fromStart) * used / count
-                return Int(walked) / 128 + copied / 4096 + 1
-            }
-            guard fromStart >= 0 else { return 1 }
-            return Int(min(fromStart, Int64(count) - fromStart)) / 256 + 1
-        }
-        return count / 128 + 1
-    }
 
     @inline(__always)
     mutating func isLong(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> Bool {
-        facts.isSliced && effort(facts, words, context) > Self.longEffortUs
+        facts.flags.intersection([.costly, .blocking]) == .costly
+            && effort(facts, words, context) > Self.longEffortUs
     }
 
     /// Whether a transaction's commands together take too long for one turn.
@@ -239,8 +140,14 @@ extension Shard {
             let entry = queue.entries[number]
             let one = queue.withWords(number) { self.effort(entry.facts, $0, entry.context) }
             effort += one
-            if effort > Self.longQueueEffortUs || (one > Self.longEffortUs && entry.facts.isSliced)
-            {
+            let isCostly = entry.facts.flags.contains(.costly)
+            if entry.context.asker.isOrdinaryUser {
+                // Only a coordinated transaction is weighed, and reads the clock between commands.
+                if isCostly || !entry.facts.hasKeys || store.isJournalBehind { return true }
+                let stored = queue.withWords(number) { self.size(entry.facts, $0, entry.context) }
+                effort += (stored.bytes + queue.bytes) / 4096
+            }
+            if effort > Self.longQueueEffortUs || (isCostly && one > Self.longEffortUs) {
                 return true
             }
         }
@@ -340,8 +247,12 @@ extension Shard {
         }
         for place in unsafe state.pointee.runningLongCount..<state.pointee.longCommands.count {
             let running = unsafe state.pointee.runningLongCount
-            if running == Self.concurrentMax + Self.extraSlotsMax { return }
-            if (0..<running).contains(where: { user($0) == user(place) }) { continue }
+            // A snapshot waits for transactions, while commands that wait for it may fill all slots.
+            let isAwaited =
+                unsafe store.transactions.blocksLongWriters
+                && state.pointee.longCommands[place].pointee.head.context.isHolding
+            if !isAwaited, running >= Self.concurrentMax + Self.extraSlotsMax { continue }
+            if !isAwaited, (0..<running).contains(where: { user($0) == user(place) }) { continue }
             let long = unsafe state.pointee.longCommands.remove(at: place)
             unsafe state.pointee.longCommands.insert(long, at: running)
             unsafe state.pointee.runningLongCount += 1
@@ -367,12 +278,16 @@ extension Shard {
             unsafe long.pointee.beginnings += 1
             let givesUp =
                 unsafe walk.combination != nil && long.pointee.beginnings > Self.beginningsMax
-            unsafe long.pointee.work = givesUp ? .overtaken : .members(MembersWalk())
+            unsafe long.pointee.work = givesUp ? .refused(Self.overtaken) : .members(MembersWalk())
         }
         if unsafe long.pointee.mustBeginWriting, unsafe long.pointee.isReadyToWrite {
-            // The write may have to wait for a snapshot to end.
-            guard beginWriting(unsafe long.pointee.hold) else { return false }
-            unsafe long.pointee.isWriting = true
+            if isHeldBack(head.context.asker) {
+                unsafe long.pointee.work = .refused(Self.heldBack)
+            } else {
+                // The write may have to wait for a snapshot to end.
+                guard beginWriting(unsafe long.pointee.hold) else { return false }
+                unsafe long.pointee.isWriting = true
+            }
         }
         let revealedBefore = unsafe state.pointee.revealedWrite
         unsafe state.pointee.revealedWrite = 0
@@ -420,9 +335,8 @@ extension Shard {
             unsafe execute(head.facts, words, head.context, into: &long.pointee.out)
             isDone = true
             isCounted = true
-        case .overtaken:
-            unsafe long.pointee.out.error(
-                "ERR the command's keys keep expiring or being evicted while it runs: try again")
+        case .refused(let why):
+            unsafe long.pointee.out.error(why)
             isDone = true
         case .abandoned:
             unsafe long.pointee.out.removeAll()
@@ -534,15 +448,8 @@ extension Shard {
 }
 
 extension CommandFacts {
-    /// Whether the command can run as a long command: in slices, or at least in one step of its
-    /// own.
-    @inline(__always)
-    fileprivate var isSliced: Bool {
-        switch command {
-        case .keys, .object, .copy, .rename, .renamenx: true
-        default: flags.contains(.walks)
-        }
-    }
+    /// Whether a long command pauses between its steps. Otherwise it has only one step.
+    var isSliced: Bool { if case .whole = longWork { false } else { true } }
 
     fileprivate var longWork: LongCommand.Work {
         switch command {

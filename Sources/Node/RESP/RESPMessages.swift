@@ -119,12 +119,21 @@ extension Shard {
     // MARK: Receiving
 
     mutating func receiveCommand(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe message.load(as: Message.Command.self)
+        var head = unsafe message.load(as: Message.Command.self)
         let packed =
             unsafe head.memory.map { UnsafeRawPointer($0) }
             ?? message.baseAddress.unsafelyUnwrapped + MemoryLayout<Message.Command>.stride
         let words = unsafe RESPWords(packed: packed)
-        if hasLocks, !head.context.isHolding, mustWait(head.facts, words, head.context) {
+        if head.context.isHolding {
+            if head.context.step == .weigh {
+                replyWeight(head, words, to: shard)
+                return freeWords(head)
+            }
+            if !store.transactions.unlockedKeys.isEmpty { restrictToLocked(&head, words) }
+        } else if hasLocks, mustWait(head.facts, words, head.context) {
+            guard head.facts.hasOneKey || mayLock(head.facts, words, head.context) else {
+                return refuseToWait(head, from: shard, Self.noPermission)
+            }
             if hasOverdueScript { return refuseToWait(head, from: shard, Self.busyScript) }
             guard unsafe state.pointee.clientMemory.hasRoom(message.count) else {
                 callForRoom()
@@ -139,6 +148,9 @@ extension Shard {
             return
         }
         if head.context.step == .whole, isLong(head.facts, words, head.context) {
+            guard mayLock(head.facts, words, head.context) else {
+                return refuseToWait(head, from: shard, Self.noPermission)
+            }
             return beginLong(head, words, from: shard)
         }
         if head.context.step == .borrow, isLongWithLent(head.facts, words, head.context) {
@@ -185,14 +197,14 @@ extension Shard {
         serveWaiting()
     }
 
-    private func freeWords(_ head: Message.Command) {
+    private mutating func freeWords(_ head: Message.Command) {
         guard let memory = unsafe head.memory else { return }
+        turn.isClockDue = true
         unsafe memory.deallocate()
         unsafe state.pointee.release(Int(head.packedBytes))
     }
 
-    /// Refuses a command whose key is locked: it would have to wait, and client memory is full or a
-    /// script has run for too long.
+    /// Refuses a command that would have to wait for a lock, or to take one.
     private mutating func refuseToWait(
         _ head: Message.Command, from shard: Int, _ why: StaticString
     ) {

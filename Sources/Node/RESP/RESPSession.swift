@@ -38,6 +38,8 @@ enum PartStep: UInt8 {
     case wait, leave, call
     /// Writes a record from a block that `dump` returned.
     case restore
+    /// Returns the `Weight` of a command, and does not run it.
+    case weigh
     /// Returns the stamp of a key's record; 0 if the key does not exist.
     case stamp
     /// Returns the shard's figures for each database, in the text form of `DatabaseFigures`.
@@ -215,6 +217,9 @@ enum PartStep: UInt8 {
         entries.contains { $0.facts.flags.contains(.write) || $0.facts.command.mayWriteByScript }
     }
 
+    /// Whether the work of any queued command may depend on stored values.
+    private(set) var isCostly = false
+
     var runsScripts: Bool { entries.contains { $0.facts.command.runsScript } }
 
     /// False: client memory is full, and the command was not added.
@@ -236,6 +241,7 @@ enum PartStep: UInt8 {
             unsafe command.pack(to: room.baseAddress.unsafelyUnwrapped + offset * 8)
         }
         let place = Place.packed(block: fullBlocks.count, offset: offset * 8)
+        if facts.flags.contains(.costly) { isCostly = true }
         entries.append(Entry(facts: facts, context: context, place: place))
         return true
     }
@@ -247,6 +253,7 @@ enum PartStep: UInt8 {
     ) -> Bool {
         if let held, !held.grow(by: Self.bytes(adopting: command)) { return false }
         bytes += command.words.packedBytes
+        if facts.flags.contains(.costly) { isCostly = true }
         entries.append(Entry(facts: facts, context: context, place: .adopted(index: adopted.count)))
         adopted.append(command)
         return true

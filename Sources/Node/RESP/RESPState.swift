@@ -44,8 +44,8 @@ import Wire
     var sendsOwnEvents = false
     /// The id of the connection whose command is running, for NOLOOP; 0: none.
     var writer: UInt64 = 0
-    /// Writing transactions that wait for a snapshot to end.
-    var awaitingSnapshot: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
+    /// Writing transactions that wait, without locks, for a snapshot or for their user's long one.
+    var waitingWriters: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
     /// Long commands, which run in slices. Those that wait are in the order of their arrival.
     var longCommands: [UnsafeMutablePointer<LongCommand>] = unsafe []
     /// How many commands at the start of `longCommands` are running.

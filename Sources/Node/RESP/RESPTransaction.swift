@@ -41,6 +41,14 @@ import Wire
     var held = 0
     /// When the last participant granted its locks.
     var heldSinceMs: UInt64 = 0
+    /// Set from then until the transaction may run its commands.
+    var weighing: Weighing? = nil
+    /// A user has locked a record of another owner.
+    var locksForeignKeys = false
+    /// The transaction may take long, so a snapshot waits for it before it stops short ones.
+    var isLong = false
+    /// The transaction is counted in `OpenTransactions` as a writer.
+    var isWriter = false
     /// A command that may write was sent. From then on, all commands are executed.
     var hasBegunWriting = false
     /// The client is gone, and the remaining commands were skipped.
@@ -85,7 +93,9 @@ import Wire
     /// Whether a command's reply goes to the client unchanged, so that the coordinator need not
     /// read it.
     func passesOn(_ slot: Int) -> Bool {
-        kind == .exec && slot < Self.partSlot && queue.entries[slot].facts.hasOneKey
+        guard kind == .exec, slot < Self.partSlot else { return false }
+        return queue.entries[slot].facts.hasOneKey
+            || queue.entries[slot].facts.flags.contains(.costly)
     }
 
     /// Notes the position of a participant's last record.

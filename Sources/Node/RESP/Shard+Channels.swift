@@ -76,6 +76,14 @@ extension Shard {
                 callForRoom()
                 return unsafe state.pointee.out.error(Self.outOfRoom)
             }
+            let user = unsafe session.pointee.context.asker
+            if isCompared, user.isOrdinaryUser,
+                unsafe !state.pointee.channels.add(pattern: name, for: user.principal)
+            {
+                unsafe self.state.pointee.release(cost)
+                return unsafe state.pointee.out.error(
+                    "ERR Too many patterns for one user: those of the form prefix* do not count")
+            }
             if own.subscriber == Channels.none {
                 own.subscriber = unsafe state.pointee.channels.addSubscriber(line.number)
             }
@@ -279,6 +287,7 @@ extension Shard {
             delivered += 1
         }
         guard unsafe state.pointee.channels.patternCount > 0 else { return delivered }
+        turn.isClockDue = true
         var patterns: [UInt32] = []
         unsafe state.pointee.channels.findPatterns(for: channel, into: &patterns)
         for number in patterns {

@@ -48,6 +48,13 @@ extension Shard {
             unsafe state.pointee.out.error("LOADING Redis is loading the dataset in memory")
             return true
         }
+        if words.count > 1024, unsafe session.pointee.context.asker.isOrdinaryUser,
+            let refusal = wordsRefusal(facts, words)
+        {
+            unsafe breakQueue(session)
+            unsafe state.pointee.out.error(refusal)
+            return true
+        }
         if !facts.hasOneKey, unsafe !mayRun(session, facts, words) {
             unsafe breakQueue(session)
             return true
@@ -100,14 +107,11 @@ extension Shard {
             let table = unsafe session.pointee.context.table
             let target = unsafe shard(of: key, in: table)
             let context = unsafe session.pointee.context
-            if target == number, !hasLocks,
-                !facts.flags.contains(.walks) || !isLong(facts, words, context)
-            {
+            if target == number, !hasLocks, !isLong(facts, words, context) {
                 let state = unsafe resp
                 unsafe state.pointee.out.version = session.pointee.context.version
                 unsafe execute(facts, words, session.pointee.context, into: &state.pointee.out)
                 serveWaiting()
-                if facts.flags.contains(.walks) { watchShare(line) }
                 return true
             }
             return unsafe send(line, session, facts, words, to: target)
@@ -259,10 +263,7 @@ extension Shard {
                 unsafe state.pointee.out.error("ERR a blocking command has at most 1024 keys")
                 return false
             }
-            let key = unsafe words[place]
-            if unsafe reading(context.table, context.asker).admits(key) { continue }
-            // An element may be moved to a key that the client may only write.
-            if unsafe writing(context.table, context.asker).admits(key) { continue }
+            if unsafe mayLock(words[place], context.table, context.asker) { continue }
             unsafe state.pointee.out.error(Self.noPermission)
             return false
         }
@@ -351,7 +352,7 @@ extension Shard {
             case .here where !hasLocks && !mayWait && !isLong(facts, words, context):
                 unsafe execute(facts, words, session.pointee.context, into: &state.pointee.out)
                 serveWaiting()
-                if words.count > 2 || !facts.flags.contains(.fast) { watchShare(line) }
+                if words.count > 2 || !facts.flags.contains(.fast) { turn.isClockDue = true }
             case .here: return unsafe send(line, session, facts, words, to: number)
             case .shard(let target): return unsafe send(line, session, facts, words, to: target)
             case .many:

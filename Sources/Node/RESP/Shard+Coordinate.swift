@@ -9,10 +9,11 @@ extension Shard {
     /// How many keys are collected between two readings of the clock.
     private static var claimStep: Int { 4096 }
     /// How many commands of one transaction may be in flight.
-    private static var windowMax: Int { 256 }
+    static var windowMax: Int { 256 }
     /// The in-flight limit for commands that may be slow. It is lower because a sent command cannot
     /// be cancelled.
     private static var longWindowMax: Int { 4 }
+    private static var costlyWindowMax: Int { 16 }
     /// How long a transaction may hold its locks and still start further reads.
     private static var readingMsMax: UInt64 { 10_000 }
 
@@ -127,31 +128,6 @@ extension Shard {
         return true
     }
 
-    /// Starts to lock, once all keys of the transaction are collected.
-    private mutating func beginLocking(_ place: UnsafeMutablePointer<RESPTransaction>) {
-        let state = unsafe resp
-        unsafe place.pointee.claims.removeAll { $0.claim.isEmpty }
-        if unsafe place.pointee.writes {
-            if store.transactions.isBlockedBySnapshot {
-                return unsafe state.pointee.awaitingSnapshot.append(place)
-            }
-            store.transactions.activeWriters += 1
-        }
-        unsafe lockNext(place)
-    }
-
-    /// Starts the transactions that waited for the end of a snapshot.
-    mutating func beginAwaitingSnapshot() {
-        let state = unsafe resp
-        store.transactions.isBlockedBySnapshot = false
-        let waiting = unsafe state.pointee.awaitingSnapshot
-        unsafe state.pointee.awaitingSnapshot.removeAll()
-        for place in unsafe waiting.indices {
-            store.transactions.activeWriters += 1
-            unsafe lockNext(waiting[place])
-        }
-    }
-
     // MARK: Locking
 
     /// Collects the keys of the transaction's commands by shard. There may be a million, so this
@@ -164,9 +140,10 @@ extension Shard {
             let isAll = queue.withWords(number) { words in
                 unsafe findClaims(transaction, entry.facts, words, entry.context)
             }
-            if isAll {
-                unsafe transaction.pointee.claimed = (number + 1, 0)
-            } else if isShareOver() {
+            if isAll { unsafe transaction.pointee.claimed = (number + 1, 0) }
+            if unsafe transaction.pointee.claimed.command < queue.entries.count,
+                !isAll || number & 31 == 31, isShareOver()
+            {
                 return unsafe pause(transaction)
             }
         }
@@ -174,7 +151,8 @@ extension Shard {
             unsafe one.key.withUnsafeBytes { unsafe claim($0, one.table, transaction) }
         }
         unsafe transaction.pointee.claimed.command = .max
-        unsafe beginLocking(transaction)
+        unsafe transaction.pointee.claims.removeAll { $0.claim.isEmpty }
+        unsafe lockNext(transaction)
     }
 
     /// Collects some of a command's keys. True: these were the last.
@@ -231,6 +209,15 @@ extension Shard {
         _ key: UnsafeRawBufferPointer, _ table: TableNumber,
         _ transaction: UnsafeMutablePointer<RESPTransaction>
     ) {
+        let (user, number) = unsafe (transaction.pointee.asker, transaction.pointee.claimed.command)
+        if user.isOrdinaryUser, unsafe !mayLock(key, table, user) {
+            // The command fails. It must not write even if the admin changes the rules meanwhile.
+            if unsafe number < transaction.pointee.queue.entries.count {
+                unsafe transaction.pointee.queue.entries[number].context.asker = user.adding(
+                    .writesNothing)
+            }
+            return
+        }
         let shard = unsafe shard(of: key, in: table)
         let hash = unsafe store.keyspace.hashing.hash(table, key)
         unsafe transaction.pointee.claims[shard].claim.keys.insert(hash)
@@ -248,11 +235,13 @@ extension Shard {
             let ticket = unsafe takePlace(transaction, RESPTransaction.grantSlot)
         else { return }
         let (shard, claim) = unsafe transaction.pointee.claims[held]
-        unsafe requestLocks(claim, for: transaction.pointee.id, of: shard, ticket: ticket)
+        unsafe requestLocks(
+            claim, for: transaction.pointee.id, of: shard, ticket: ticket,
+            user: transaction.pointee.asker)
     }
 
     /// Reserves a slot for a pending reply. If none is free, the transaction tries again next turn.
-    private mutating func takePlace(
+    mutating func takePlace(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ slot: Int
     ) -> UInt64? {
         guard mail.pending.hasFree else {
@@ -287,6 +276,7 @@ extension Shard {
     mutating func resumeTransactions() {
         let state = unsafe resp
         unsafe state.pointee.continues = false
+        if hasLocks { continueUnlocked() }
         guard unsafe !state.pointee.stalled.isEmpty else { return }
         let stalled = unsafe state.pointee.stalled
         unsafe state.pointee.stalled.removeAll()
@@ -319,10 +309,13 @@ extension Shard {
     ) {
         if slot == RESPTransaction.grantSlot {
             unsafe transaction.pointee.held += 1
+            if !reply.isEmpty { unsafe transaction.pointee.locksForeignKeys = true }
             return unsafe lockNext(transaction)
         }
         unsafe transaction.pointee.pending -= 1
-        if slot >= RESPTransaction.partSlot {
+        if unsafe transaction.pointee.weighing != nil {
+            unsafe transaction.pointee.weighing?.add(reply)
+        } else if slot >= RESPTransaction.partSlot {
             let part = slot - RESPTransaction.partSlot
             unsafe transaction.pointee.parts[part].reply = reply
         } else {
@@ -352,16 +345,13 @@ extension Shard {
 
     // MARK: Executing
 
-    /// All locks are granted. The watched keys are checked first, in a step of their own.
+    /// All locks are granted. The commands are weighed first, and then the watched keys are checked.
     private mutating func locksGranted(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
         unsafe transaction.pointee.heldSinceMs = turn.nowMs
         switch unsafe transaction.pointee.kind {
-        case .single: unsafe continueTransaction(transaction)
-        case .exec:
-            let watched = unsafe transaction.pointee.watched
-            guard !watched.isEmpty else { return unsafe continueTransaction(transaction) }
-            unsafe transaction.pointee.step = -1
-            unsafe askStamps(transaction, watched)
+        case .single, .exec:
+            unsafe transaction.pointee.weighing = Weighing()
+            unsafe continueTransaction(transaction)
         case .watch:
             let queue = unsafe transaction.pointee.queue
             let table = queue.entries[0].context.table
@@ -418,6 +408,14 @@ extension Shard {
     /// Sends the commands that can be sent now, and ends the transaction once all replies have
     /// arrived.
     mutating func continueTransaction(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
+        if unsafe transaction.pointee.weighing != nil {
+            guard unsafe weigh(transaction), unsafe admit(transaction) else { return }
+            let watched = unsafe transaction.pointee.watched
+            if !watched.isEmpty {
+                unsafe transaction.pointee.step = -1
+                return unsafe askStamps(transaction, watched)
+            }
+        }
         if unsafe transaction.pointee.step == -1 {
             guard unsafe transaction.pointee.pending == 0 else { return }
             guard unsafe handleStamps(transaction) else { return }
@@ -432,12 +430,12 @@ extension Shard {
             let number = unsafe transaction.pointee.next
             let entry = unsafe transaction.pointee.queue.entries[number]
             let queue = unsafe transaction.pointee.queue
-            let isDone =
-                unsafe isOverdue(transaction, entry.facts)
-                ? unsafe refuseOverdue(transaction, number)
-                : queue.withWords(number) { words in
-                    unsafe sendOne(transaction, number, entry, words)
-                }
+            var isDone = true
+            if let refusal = unsafe lateRefusal(transaction, entry.facts) {
+                unsafe transaction.pointee.replies[number] = Array("-\(refusal)\r\n".utf8)
+            } else {
+                isDone = queue.withWords(number) { unsafe sendOne(transaction, number, entry, $0) }
+            }
             if isDone { unsafe transaction.pointee.next += 1 }
             if unsafe transaction.pointee.next < count, isShareOver() {
                 // If a reply is pending, its arrival continues the transaction.
@@ -469,26 +467,21 @@ extension Shard {
             && turn.nowMs &- transaction.pointee.heldSinceMs > Self.halfOpenMsMax
     }
 
-    /// Whether a command of a MULTI is refused because others have waited long enough for the
-    /// locks. Only reads are refused: a transaction makes all of its writes or none.
-    private func isOverdue(
+    /// Why a command of a running MULTI is refused: it does far more than the weighing foresaw. A
+    /// write is refused only to protect the disk, as when the disk is full.
+    private mutating func lateRefusal(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ facts: CommandFacts
-    ) -> Bool {
-        guard unsafe turn.nowMs &- transaction.pointee.heldSinceMs > Self.readingMsMax else {
-            return false
+    ) -> StaticString? {
+        guard unsafe transaction.pointee.kind == .exec && transaction.pointee.step == 0,
+            unsafe transaction.pointee.division == nil, unsafe !transaction.pointee.claims.isEmpty
+        else { return nil }
+        if facts.mayLogMuch, unsafe isHeldBack(transaction.pointee.asker, isMidway: true) {
+            return Self.heldBack
         }
-        return unsafe facts.flags.contains(.readonly) && transaction.pointee.kind == .exec
-            && !transaction.pointee.claims.isEmpty && transaction.pointee.step == 0
-            && transaction.pointee.division == nil
-    }
-
-    private func refuseOverdue(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int
-    ) -> Bool {
-        let refusal =
-            "-ERR the transaction has held its locks for too long and may not read more\r\n"
-        unsafe transaction.pointee.replies[number] = Array(refusal.utf8)
-        return true
+        guard facts.flags.contains(.readonly),
+            unsafe turn.nowMs &- transaction.pointee.heldSinceMs > Self.readingMsMax
+        else { return nil }
+        return "ERR the transaction has held its locks for too long and may not read more"
     }
 
     /// Sends one command of the transaction. False: it must wait for pending replies.
@@ -549,7 +542,9 @@ extension Shard {
         _ entry: CommandQueue.Entry, _ context: RESPContext, _ words: RESPWords, _ target: Int
     ) -> Bool {
         let mayBeLong = entry.facts.flags.contains(.walks) || entry.facts.command == .keys
-        let window = mayBeLong ? Self.longWindowMax : Self.windowMax
+        let isCostly = entry.facts.flags.contains(.costly)
+        let window =
+            mayBeLong ? Self.longWindowMax : isCostly ? Self.costlyWindowMax : Self.windowMax
         guard unsafe transaction.pointee.pending < window,
             let ticket = unsafe takePlace(transaction, number)
         else { return false }
@@ -667,7 +662,7 @@ extension Shard {
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ reply: [UInt8]?
     ) {
         releaseLogRoom(unsafe transaction.pointee.reservedBytes)
-        if unsafe transaction.pointee.writes { store.transactions.activeWriters -= 1 }
+        unsafe endWriter(transaction)
         if unsafe transaction.pointee.holdsHome { releaseHome() }
         let waitsOn = unsafe transaction.pointee.waitsOn
         let isParked =

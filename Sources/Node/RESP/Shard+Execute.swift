@@ -10,6 +10,11 @@ extension Shard {
         into out: inout RESPWriter
     ) {
         countCommand(facts)
+        if facts.flags.contains(.costly) || words.count > 16 || store.isJournalBehind,
+            context.step == .whole, refusesWork(facts, words, context, into: &out)
+        {
+            return
+        }
         let start = out.count
         limitReply(facts, context, &out)
         unsafe resp.pointee.sendsOwnEvents = true
@@ -22,12 +27,14 @@ extension Shard {
             if isTogether { endAtomicWrites() }
             if startNs != 0 { noteDuration(facts, words, since: startNs) }
         } else {
+            turn.isClockDue = true
             executeStep(facts, words, context, into: &out)
         }
         unsafe resp.pointee.sendsOwnEvents = false
         unsafe resp.pointee.writer = 0
         out.countMax = 0
         if out.count &- start > ShardSettings.copiedBytesMax || out.isFull {
+            turn.isClockDue = true
             settleReply(facts, from: start, &out)
         }
     }
@@ -202,6 +209,7 @@ extension Shard {
     @inline(never)
     mutating func jsonText(_ value: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
         guard value.count >= 2, unsafe value[0] == UInt8(ascii: "\"") else { return unsafe value }
+        if value.count > ShardSettings.copiedBytesMax { turn.isClockDue = true }
         let inner = unsafe UnsafeRawBufferPointer(rebasing: value[1..<(value.count - 1)])
         let backslash = unsafe memchr(inner.baseAddress.unsafelyUnwrapped, 0x5C, inner.count)
         if unsafe backslash == nil { return unsafe inner }
@@ -249,11 +257,12 @@ extension Shard {
         case .notOwner: out.error(Self.noPermission)
         case .outOfMemory:
             out.error("OOM command not allowed when used memory > 'maxmemory'.")
-        case .tooLarge where isInCluster:
+        case .tooLarge where isInCluster, .grownTooLarge where isInCluster:
             out.error(
                 "ERR a key is 1 to 1024 bytes, and a value in a cluster at most 14 MiB (a list: 7)")
         case .overQuota: out.error(Self.overQuota)
         case .tooLarge: out.error("ERR a key is 1 to 1024 bytes")
+        case .grownTooLarge: out.error("ERR a list has at most 256 MiB, and a string 512 MiB")
         case .unwritable:
             out.error(
                 "MISCONF The node cannot write to its disk, so it takes no writes; see /ready")

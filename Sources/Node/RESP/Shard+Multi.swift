@@ -62,8 +62,15 @@ extension Shard {
             }
         default: break
         }
-        dropUnusedTexts(for: 2 * words.packedBytes)
         let context = unsafe session.pointee.context
+        if context.asker.isOrdinaryUser,
+            unsafe session.pointee.queue?.entries.count == Weighing.commandsMax
+        {
+            unsafe session.pointee.queue?.isBroken = true
+            unsafe state.pointee.out.error("ERR a transaction has at most 250000 commands")
+            return true
+        }
+        dropUnusedTexts(for: 2 * words.packedBytes)
         let isQueued: Bool?
         if let arrived = unsafe session.pointee.arriving,
             words.packedBytes >= CommandQueue.adoptedBytesMin

@@ -582,7 +582,7 @@ extension Shard {
         into out: inout RESPWriter
     ) {
         switch context.step {
-        case .whole: break
+        case .whole, .weigh: break
         case .stamp:
             guard let stamp = unsafe stamp(words[1], context.table, for: context.asker) else {
                 return out.error(Self.noPermission)

@@ -127,7 +127,7 @@ extension Shard {
             }
             let left = line.turnRequests &- 1
             line.turnRequests = left
-            if left & (Self.clockedRequests - 1) == 0 { watchShare(line) }
+            if left & (Self.clockedRequests - 1) == 0 || turn.isClockDue { watchShare(line) }
             guard line.turnRequests > 0, unsafe mayContinue(line, session) else {
                 break
             }

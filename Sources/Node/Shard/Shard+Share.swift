@@ -11,6 +11,8 @@ extension Shard {
     private static var shareNs: UInt64 { 250_000 }
     /// The total time per turn for connections that have input left from the previous turn.
     private static var resumedNs: UInt64 { 1_000_000 }
+    /// The time per turn for one mailbox, and for the requests that waited for a lock.
+    private static var loopNs: UInt64 { 5_000_000 }
     /// The clock is read when the number of requests left in a share is a multiple of this.
     static var clockedRequests: Int32 { 32 }
 
@@ -22,8 +24,21 @@ extension Shard {
     /// Ends the connection's share if its time is over.
     @inline(never)
     mutating func watchShare(_ line: Line) {
+        turn.isClockDue = false
         guard isShareOver() else { return }
         line.turnRequests = min(line.turnRequests, 0)
+    }
+
+    /// Whether a loop over queued messages must leave the rest for the next turn. Call it after
+    /// each message. `count` and `endNs` are the loop's own, and begin at 0.
+    @inline(__always)
+    mutating func isLoopOver(_ count: inout Int32, _ endNs: inout UInt64) -> Bool {
+        count &+= 1
+        guard turn.isClockDue || count & (Self.clockedRequests - 1) == 0 else { return false }
+        turn.isClockDue = false
+        let nowNs = Clock.monotonicNs()
+        if endNs == 0 { endNs = nowNs + Self.loopNs }
+        return nowNs >= endNs
     }
 
     /// Bytes in the middle of a long argument do not count towards the share. They need no parsing,

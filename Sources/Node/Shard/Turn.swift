@@ -9,6 +9,8 @@ struct Turn {
     var startNs: UInt64 = 0
     /// When the connection that is being served began its share of the turn.
     var shareStartNs: UInt64 = 0
+    /// The last request may have taken long, so the loop that serves it reads the clock now.
+    var isClockDue = false
     var nowMs: UInt64
     /// Milliseconds since 1970.
     var wallMs: Int64

@@ -9,6 +9,8 @@ import Wire
     struct Claim {
         var keys: KeyHashes
         var isAll: Bool
+        /// A user claims a record of another owner.
+        var isForeign = false
 
         init(keys: [UInt64] = [], isAll: Bool = false) {
             self.keys = KeyHashes(keys)
@@ -192,6 +194,7 @@ extension Message {
         var kind = Kind.hold
         var transaction: UInt64
         var ticket: UInt64
+        var user: Asker
         var isAll: Bool
         var keyCount: UInt32
         var keys: UnsafeMutablePointer<UInt64>?
@@ -211,10 +214,11 @@ extension Shard {
     /// Requests a lock from a shard. The transaction that waits with `ticket` gets a reply when it
     /// has the lock.
     mutating func requestLocks(
-        _ claim: KeyLocks.Claim, for transaction: UInt64, of target: Int, ticket: UInt64
+        _ claim: KeyLocks.Claim, for transaction: UInt64, of target: Int, ticket: UInt64,
+        user: Asker = .nobody
     ) {
         if target == number {
-            return takeLocks(claim, for: transaction, asker: number, ticket: ticket)
+            return takeLocks(claim, for: transaction, asker: number, ticket: ticket, user)
         }
         var keys: UnsafeMutablePointer<UInt64>? = nil
         if !claim.keys.isEmpty {
@@ -223,7 +227,7 @@ extension Shard {
             unsafe keys = unsafe copy
         }
         var hold = unsafe Message.Hold(
-            transaction: transaction, ticket: ticket, isAll: claim.isAll,
+            transaction: transaction, ticket: ticket, user: user, isAll: claim.isAll,
             keyCount: UInt32(claim.keys.count), keys: keys)
         unsafe withUnsafeBytes(of: &hold) { unsafe postCopy($0, to: target) }
     }
@@ -243,12 +247,13 @@ extension Shard {
         unsafe head.keys?.deallocate()
         takeLocks(
             KeyLocks.Claim(keys: keys, isAll: head.isAll), for: head.transaction, asker: shard,
-            ticket: head.ticket)
+            ticket: head.ticket, head.user)
     }
 
     private mutating func takeLocks(
-        _ claim: KeyLocks.Claim, for transaction: UInt64, asker: Int, ticket: UInt64
+        _ claim: KeyLocks.Claim, for transaction: UInt64, asker: Int, ticket: UInt64, _ user: Asker
     ) {
+        let claim = user.isOrdinaryUser ? permitted(claim, for: transaction, user) : claim
         if store.locks.blocks(claim) {
             return unsafe store.locks.wait(
                 KeyLocks.Waiting(
@@ -256,27 +261,35 @@ extension Shard {
                     message: nil))
         }
         store.locks.hold(claim, for: transaction)
-        grant(asker, ticket)
+        grant(claim, asker, ticket)
     }
 
-    private mutating func grant(_ asker: Int, _ ticket: UInt64) {
-        unsafe postReply(
-            UnsafeRawBufferPointer(start: nil, count: 0), telling: 0, to: asker, ticket: ticket)
+    /// The reply is empty, or one byte if the claim is foreign.
+    private mutating func grant(_ claim: KeyLocks.Claim, _ asker: Int, _ ticket: UInt64) {
+        let reply: [UInt8] = claim.isForeign ? [1] : []
+        unsafe reply.withUnsafeBytes { unsafe postReply($0, telling: 0, to: asker, ticket: ticket) }
     }
 
     mutating func releaseLocks(_ transaction: UInt64) {
         store.locks.release(transaction)
         releaseLogRoom(for: transaction)
         store.transactions.uncommitted.removeAll { $0.id == transaction }
+        store.transactions.unlockedKeys[transaction] = nil
+        continueUnlocked()
+    }
+
+    /// Runs the requests that need not wait for a lock any longer, as far as this turn has time.
+    mutating func continueUnlocked() {
         // A request that continues may be a transaction that ends at once and releases its locks
         // here, too. The loop below then continues the next one, so that the calls do not nest.
         guard !store.transactions.isReleasing else { return }
         store.transactions.isReleasing = true
         defer { store.transactions.isReleasing = false }
+        var (count, endNs) = (Int32(0), UInt64(0))
         while let next = store.locks.next() {
             guard let message = unsafe next.message else {
                 store.locks.hold(next.claim, for: next.transaction)
-                grant(next.asker, next.ticket)
+                grant(next.claim, next.asker, next.ticket)
                 continue
             }
             unsafe state.pointee.release(message.count)
@@ -284,8 +297,78 @@ extension Shard {
             unsafe receive(UnsafeRawBufferPointer(message), from: next.asker)
             store.transactions.passesLocks = false
             unsafe message.deallocate()
+            if isLoopOver(&count, &endNs) {
+                let resp = unsafe resp
+                unsafe resp.pointee.continues = true
+                break
+            }
         }
         serveWaiting()
+    }
+
+    // MARK: Rights
+
+    /// Whether the table's rules and the credential let a user read or write this key.
+    mutating func mayLock(_ key: UnsafeRawBufferPointer, _ table: TableNumber, _ user: Asker)
+        -> Bool
+    {
+        unsafe reading(table, user).admits(key) || writing(table, user).admits(key)
+    }
+
+    private mutating func mayLock(_ record: Record, _ user: Asker) -> Bool {
+        shows(record, to: user) || writing(record.table, user).covers(record)
+    }
+
+    /// Whether a command may lock its keys, or make others wait behind it for them.
+    mutating func mayLock(_ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext) -> Bool
+    {
+        guard context.asker.isOrdinaryUser, !context.isHolding else { return true }
+        for place in facts.keys(words) {
+            let target = facts.command == .copy && place == 2 ? copyTarget(words, context) : nil
+            guard unsafe mayLock(words[place], target ?? context.table, context.asker) else {
+                return false
+            }
+        }
+        for hash in claim(facts, words, context).keys.all {
+            guard let record = store.keyspace.record(withHash: hash, at: turn.wallMs) else {
+                continue
+            }
+            if !mayLock(record, context.asker) { return false }
+        }
+        return true
+    }
+
+    /// A transaction's claim without the records that its user may neither read nor write.
+    private mutating func permitted(
+        _ claim: KeyLocks.Claim, for transaction: UInt64, _ user: Asker
+    ) -> KeyLocks.Claim {
+        var (claim, unlocked) = (claim, KeyHashes())
+        for hash in claim.keys.all {
+            guard let record = store.keyspace.record(withHash: hash, at: turn.wallMs),
+                record.owner != user.principal
+            else { continue }
+            if mayLock(record, user) { claim.isForeign = true } else { unlocked.insert(hash) }
+        }
+        guard !unlocked.isEmpty else { return claim }
+        store.transactions.unlockedKeys[transaction] = unlocked
+        claim.keys = KeyHashes(claim.keys.all.filter { !unlocked.contains($0) })
+        return claim
+    }
+
+    /// Takes the right to write from a command that names a key which its transaction could not
+    /// lock. The record may be gone by now, and then nothing else would refuse the write.
+    @inline(never)
+    mutating func restrictToLocked(_ head: inout Message.Command, _ words: RESPWords) {
+        guard let unlocked = store.transactions.unlockedKeys[head.context.transaction] else {
+            return
+        }
+        // A step of a command has its keys in other positions, so every word counts.
+        var named = claim(head.facts, words, head.context).keys
+        for place in 1..<words.count
+        where unsafe head.context.step != .whole && words[place].count <= Key.bytesMax {
+            unsafe named.insert(store.keyspace.hashing.hash(head.context.table, words[place]))
+        }
+        if named.meets(unlocked) { head.context.asker = head.context.asker.adding(.writesNothing) }
     }
 
     // MARK: Waiting

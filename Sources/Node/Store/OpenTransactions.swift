@@ -12,17 +12,18 @@ import Keyspace
     /// Transactions that have written on this shard and still hold their locks, each with the log
     /// position of its first record. In log order.
     var uncommitted: [(id: UInt64, position: CommitPosition)] = []
-    /// How many writing transactions this shard coordinates at the moment.
+    /// Keys that a transaction named, but that its user may not lock.
+    var unlockedKeys: [UInt64: KeyHashes] = [:]
+    /// How many writing transactions this shard coordinates that have all their locks.
     var activeWriters = 0
-    /// No writing transaction may begin. A snapshot must not end while one is in progress.
-    var isBlockedBySnapshot = false
-    /// How many long commands have written some of their parts. They write on this shard alone.
-    var slicedWriters = 0
-    /// No long command may begin to write, because the snapshot waits only for `slicedWriters`.
-    ///
-    /// A long command waits with its keys locked. So it must not be blocked earlier, while the
-    /// snapshot still waits for transactions: one of them may need those keys.
-    var blocksSlicedWriters = false
+    /// How many of them may take long, plus the long commands that have written some of their parts.
+    var longWriters = 0
+    /// The users of those long transactions, apart from the admin.
+    var longUsers = Set<Principal>()
+    /// A snapshot must not end while a writer is in progress. First no long writer may begin, and
+    /// once the last has ended on every shard, no writer at all.
+    var blocksLongWriters = false
+    var blocksAllWriters = false
     /// Transactions that are complete, in the order of their end records in the log. The client
     /// gets the reply once the end record is durable.
     var decided: [UnsafeMutablePointer<RESPTransaction>] = unsafe []

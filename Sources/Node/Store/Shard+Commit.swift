@@ -15,6 +15,7 @@ extension Shard {
         guard hasLogRoom(for: command) else { return .unwritable }
         let reply = store.keyspace.run(command, at: turn.wallMs)
         if store.keyspace.changeCount > 0 { recordChanges() }
+        if store.isJournalBehind, reply.position > 0 { countLateWrite(command) }
         if reply.status == .outOfMemory {
             figures.tally.refusedForMemory &+= 1
             unsafe reachMemoryLimit(for: command.value.bytes.count)

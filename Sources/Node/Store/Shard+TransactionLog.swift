@@ -62,8 +62,8 @@ extension Shard {
     /// Begins a transaction whose only command writes on this shard alone, in several turns. False: a
     /// snapshot has to end first.
     mutating func beginWriting(_ transaction: UInt64) -> Bool {
-        if store.transactions.blocksSlicedWriters { return false }
-        store.transactions.slicedWriters += 1
+        if store.transactions.blocksLongWriters { return false }
+        store.transactions.longWriters += 1
         // If the log has no room for the end record, the command's first write fails too.
         _ = keepLogRoom(TransactionEnd.fixedBytes, for: transaction)
         return true
@@ -72,7 +72,7 @@ extension Shard {
     /// Ends a transaction begun by `beginWriting`. The caller releases its locks.
     mutating func endWriting(_ transaction: UInt64, hasWritten: Bool) {
         let resp = unsafe resp
-        store.transactions.slicedWriters -= 1
+        store.transactions.longWriters -= 1
         releaseLogRoom(for: transaction)
         guard hasWritten else { return }
         unsafe resp.pointee.revealedWrite = logEnd(TransactionEnd(id: transaction))

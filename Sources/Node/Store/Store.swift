@@ -44,6 +44,8 @@ import Synchronization
     var logMark = LogMark()
     /// `--fsync always`: a sync is in flight and its result has not been collected.
     var isSyncing = false
+    /// The log has grown far beyond its bound while a snapshot runs. See `Shard.isHeldBack`.
+    var isJournalBehind = false
 
     var locks = KeyLocks()
     var transactions = OpenTransactions()

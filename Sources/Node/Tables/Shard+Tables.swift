@@ -172,6 +172,12 @@ extension Shard {
         }
         let record = store.keyspace.get(key, at: turn.wallMs)
         if let refusal = refusal(work, record) { return refusal }
+        if isHeldBack(work.asker), work.kind == .put || work.kind == .patch, !work.isDraft {
+            var outcome = Outcome.error(
+                .serviceUnavailable, "You write faster than snapshots shorten the log: try again")
+            outcome.extras.retryAfterS = 1
+            return outcome
+        }
         var command = unsafe Command(
             .put, key, by: work.asker.principal,
             reach: writing(work.table, work.asker).reach(at: work.key),
@@ -370,7 +376,7 @@ extension Shard {
             return .error(
                 .insufficientStorage,
                 "This write would exceed the owner's quota of keys or bytes: delete records")
-        case .tooLarge:
+        case .tooLarge, .grownTooLarge:
             return .error(
                 .contentTooLarge, "The key or the value is too long: --max-value has the limit")
         case .unwritable: return logRefusal

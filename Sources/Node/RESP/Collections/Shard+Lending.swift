@@ -93,7 +93,9 @@ extension Shard {
         unsafe resp.pointee.lent = lent
         var whole = context
         whole.step = .whole
-        executeWhole(facts, lent.command, whole, into: &out)
+        if !refusesWork(facts, lent.command, whole, into: &out) {
+            executeWhole(facts, lent.command, whole, into: &out)
+        }
         unsafe resp.pointee.lent = nil
     }
 

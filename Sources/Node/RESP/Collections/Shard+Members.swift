@@ -30,15 +30,18 @@ extension Shard {
     /// The key's collection of any kind, also if another shard lent it. This does not check the
     /// client's access. nil: the key holds no collection.
     mutating func peekMembers(_ key: UnsafeRawBufferPointer, _ table: TableNumber) -> Members? {
+        guard let value = unsafe peek(key, table), value.kind.hasMembers else { return nil }
+        return unsafe Members(value.bytes)
+    }
+
+    /// The key's value, also if another shard lent it. This does not check the client's access.
+    mutating func peek(_ key: UnsafeRawBufferPointer, _ table: TableNumber) -> Value? {
         if let block = unsafe resp.pointee.lent?.block(of: key) {
-            guard block.count > 0 else { return nil }
-            let (value, _) = unsafe RecordBlock.read(block)
-            return value.kind.hasMembers ? unsafe Members(value.bytes) : nil
+            return block.count > 0 ? unsafe RecordBlock.read(block).0 : nil
         }
+        guard key.count <= Key.bytesMax else { return nil }
         let key = unsafe Key(table, key, store.keyspace.hashing)
-        guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind.hasMembers
-        else { return nil }
-        return unsafe Members(record.value)
+        return store.keyspace.get(key, at: turn.wallMs).map { unsafe Value($0.kind, $0.value) }
     }
 
     // MARK: Changing

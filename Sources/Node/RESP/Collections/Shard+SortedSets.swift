@@ -70,11 +70,6 @@ extension Shard {
     func reach(of facts: CommandFacts, _ words: RESPWords, in members: Members) -> Int? {
         let kind = fixedRange(facts.command).kind
         switch facts.command {
-        case .hrandfield, .srandmember, .zrandmember, .spop, .zpopmin, .zpopmax:
-            guard words.count > 2 else { return 1 }
-            let count = unsafe RESPNumber.integer(words[2]) ?? 0
-            // A negative count may draw the same member more than once.
-            return Int(min(count.magnitude, UInt64(count < 0 ? 1 << 30 : members.count)))
         case .zrange:
             var by = SortedSetRange.Kind.rank
             for place in 4..<words.count {

@@ -65,7 +65,7 @@ extension Shard {
     ) -> Bool {
         guard words.count <= Self.directWordsMax, words.packedBytes <= Message.inlineBytesMax,
             mail.pending.hasFreeForRequest, !store.commitPoint.waitsForDisk, !hasOverdueScript,
-            !store.transactions.isBlockedBySnapshot
+            !store.transactions.blocksLongWriters
         else { return false }
         return unsafe session.pointee.tracking == nil
             && !state.pointee.desk.care.contains(.monitors)
@@ -163,9 +163,10 @@ extension Shard {
         transaction.script = run
         transaction.hasBegunWriting = run.hasWritten
         if mark.last > 0 { transaction.note(mark.last, of: number) }
-        if transaction.writes { store.transactions.activeWriters += 1 }
+        transaction.isLong = true
         let place = UnsafeMutablePointer<RESPTransaction>.allocate(capacity: 1)
         unsafe place.initialize(to: transaction)
+        unsafe beginWriter(place)
         unsafe holdHome(for: place)
         unsafe continueTransaction(place)
     }

@@ -45,6 +45,25 @@ extension Shard {
         return unsafe record.map { unsafe text($0) } ?? noBytes
     }
 
+    /// The bytes of a string that SETRANGE, SETBIT or BITFIELD touches. nil: this is another
+    /// command, or it fails.
+    mutating func touchedBytes(_ command: RESPCommand, _ words: RESPWords) -> Range<Int>? {
+        switch command {
+        case .setrange, .setbit:
+            guard let offset = unsafe RESPNumber.integer(words[2]), offset >= 0,
+                case let start = Int(command == .setbit ? offset >> 3 : offset),
+                start < settings.valueBytesMax
+            else { return nil }
+            return unsafe start..<start + words[3].count
+        case .bitfield, .bitfieldRO:
+            var errors = RESPWriter(capacity: 256)
+            let places = (fieldWork(command, words, into: &errors) ?? []).map { $0.offset >> 3 }
+            guard let first = places.min(), let last = places.max() else { return nil }
+            return first..<last + 1
+        default: return nil
+        }
+    }
+
     // MARK: One bit
 
     /// The offset of a bit; nil when the error has been written.
@@ -233,29 +252,43 @@ extension Shard {
             else { return }
             if place == 3 {
                 result = unsafe Array(text)
-                if isNot { for at in result.indices { result[at] = ~result[at] } }
+                if isNot { unsafe Self.combine(&result, text) { byte, _ in ~byte } }
                 continue
             }
             guard (words.count - 3) * max(text.count, result.count) <= Self.combinedBytesMax else {
                 return out.error("ERR BITOP combines at most 64 MiB: name fewer keys at once")
             }
-            let common = min(text.count, result.count)
-            if text.count > result.count {
-                result += repeatElement(0, count: text.count - result.count)
-            }
-            let end = isAnd ? result.count : text.count
-            for at in 0..<end {
-                let byte = at < text.count ? unsafe text[at] : 0
-                if isAnd {
-                    result[at] = at < common ? result[at] & byte : 0
-                } else if isXor {
-                    result[at] ^= byte
-                } else {
-                    result[at] |= byte
-                }
+            result += repeatElement(0, count: max(0, text.count - result.count))
+            if isAnd {
+                unsafe Self.combine(&result, text) { $0 & $1 }
+                let rest = text.count..<result.count
+                result.replaceSubrange(rest, with: repeatElement(0, count: rest.count))
+            } else if isXor {
+                unsafe Self.combine(&result, text) { $0 ^ $1 }
+            } else {
+                unsafe Self.combine(&result, text) { $0 | $1 }
             }
         }
         unsafe storeResult(result, words[2], context, into: &out)
+    }
+
+    /// Combines `text` into the first bytes of `result`, eight at a time.
+    @inline(__always)
+    private static func combine(
+        _ result: inout [UInt8], _ text: UnsafeRawBufferPointer, _ by: (UInt64, UInt64) -> UInt64
+    ) {
+        unsafe result.withUnsafeMutableBytes { bytes in
+            let whole = text.count & ~7
+            for at in stride(from: 0, to: whole, by: 8) {
+                let one = unsafe bytes.loadUnaligned(fromByteOffset: at, as: UInt64.self)
+                let other = unsafe text.loadUnaligned(fromByteOffset: at, as: UInt64.self)
+                unsafe bytes.storeBytes(of: by(one, other), toByteOffset: at, as: UInt64.self)
+            }
+            for at in whole..<text.count {
+                unsafe bytes[at] = UInt8(
+                    truncatingIfNeeded: by(UInt64(bytes[at]), UInt64(text[at])))
+            }
+        }
     }
 
     /// Stores the result of a command as a string and replies with its length. An empty result

@@ -215,6 +215,26 @@ extension Shard {
         _ = unsafe storeMembers(&walk, words[target], context, event, into: &out)
     }
 
+    /// Estimates the microseconds of a search by the places near its area.
+    mutating func effortOfSearch(
+        _ command: RESPCommand, _ words: RESPWords, _ context: RESPContext
+    ) -> Int {
+        let source = unsafe words[command == .geosearchstore ? 2 : 1]
+        var errors = RESPWriter(capacity: 256)
+        guard let members = unsafe peekMembers(source, context.table), members.kind == .sortedSet,
+            let search = placeSearch(command, words, members, into: &errors),
+            let center = search.center, let extent = search.extent
+        else { return 1 }
+        var near = 0
+        for scores in GeoShape(center: center, extent: extent).scores {
+            near += members.count(before: scores.upperBound, orAt: false)
+            near -= members.count(before: scores.lowerBound, orAt: false)
+        }
+        let isPlain = search.target == nil && !search.withDistance && !search.withPoint
+        let found = search.count > 0 ? min(near, search.count) : near
+        return 2 * near + found * ((isPlain ? 0 : 5) + members.bytes / members.count / 256) + 1
+    }
+
     private func placesFound(
         _ members: Members, _ shape: GeoShape, _ most: Int
     ) -> [FoundPlace] {

@@ -21,6 +21,21 @@ public enum CommandTable {
         uniqueKeysWithValues: rows.compactMap { row in row.command.map { ($0, row) } })
 }
 
+extension CommandRow {
+    /// A command with keys is costly unless it is `fast`, or is named here. So the node limits the
+    /// work of a new command even if its author forgets to.
+    fileprivate var isCostly: Bool {
+        switch command {
+        case .set, .setex, .psetex, .mset, .msetnx, .del, .blpop, .brpop, .eval, .evalsha, .evalRO,
+            .evalshaRO, .fcall, .fcallRO:
+            false
+        case .keys, .object, .pubsub, .renamenx, .move, .lpop, .rpop, .bitfieldRO, .pfadd: true
+        default:
+            flags.contains(.walks) || !flags.contains(.fast) && keys != CommandKeys.none
+        }
+    }
+}
+
 /// The properties of a command that each request needs, as plain data.
 public struct CommandFacts: BitwiseCopyable, Sendable {
     public let command: RESPCommand
@@ -155,7 +170,8 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
         for (number, row) in CommandTable.rows.enumerated() {
             guard let command = row.command else { continue }
             let facts = CommandFacts(
-                command: command, arity: Int16(row.arity), flags: row.flags,
+                command: command, arity: Int16(row.arity),
+                flags: row.isCostly ? row.flags.union(.costly) : row.flags,
                 firstKey: Int8(row.keys.first), lastKey: Int8(row.keys.last),
                 keyStep: Int8(row.keys.step), countAt: Int8(row.keys.countAt),
                 number: UInt16(number))

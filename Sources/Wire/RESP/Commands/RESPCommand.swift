@@ -99,6 +99,10 @@ public struct CommandFlags: OptionSet, Sendable, BitwiseCopyable {
     /// Not a Redis flag: `--scripts everyone` opens the command to all, even if it is `adminOnly`.
     @inlinable public static var scripting: CommandFlags { CommandFlags(rawValue: 1 << 19) }
 
+    /// Not a Redis flag: the command's work may depend on stored values, so the node estimates it
+    /// first. No row sets this: see `CommandRow.isCostly`.
+    @inlinable public static var costly: CommandFlags { CommandFlags(rawValue: 1 << 24) }
+
     /// The flags that COMMAND reports, in the order of its reply.
     public static let named: [(flag: CommandFlags, name: StaticString)] = [
         (.write, "write"), (.readonly, "readonly"), (.denyoom, "denyoom"), (.admin, "admin"),
