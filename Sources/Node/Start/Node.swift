@@ -351,11 +351,11 @@ public enum Node {
     private static func logWhatStrangersRead(_ registry: TableRegistry, _ log: Log) {
         let others =
             registry.inherited.read == .open
-            ? "all records, except those written over RESP by the admin or without a login"
+            ? "all records, except those created over RESP by the admin or without a login"
             : "nothing"
         log.info(
-            "strangers can read", ("public_tables", registry.publicCount),
-            ("in_tables_without_a_rule", others))
+            "strangers can read", ("in_tables_without_a_rule", others),
+            ("other_public_tables", registry.publicCount))
     }
 
     private static func warnOfNetworkSettings(
