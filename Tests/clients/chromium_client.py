@@ -119,9 +119,9 @@ async def chromium_plays_the_demo_of_the_landing_page(browser):
         await page.until("!document.querySelector('#gates').disabled")
         names = await page.run("document.querySelector('#topic').textContent")
         assert names in ["flights/LH454", "flights/LH455"], names
-        await page.run("document.querySelector('#gates button:last-of-type').click()")
-        await page.until("""[...document.querySelectorAll('.took')].every(
-            (place) => parseFloat(place.textContent) > 0)""")
+        # A listener that connects after a click gets that write as its initial state, without a time.
+        await page.until("""document.querySelector('#gates button:last-of-type').click(),
+            [...document.querySelectorAll('.took')].every((place) => parseFloat(place.textContent) > 0)""")
         await page.until("""[...document.querySelectorAll('[data-gate]')].every(
             (place) => place.textContent === 'C16')""")
         status, record = await asyncio.to_thread(node.ask, "GET", "/" + names.replace("/", "/key/"))
