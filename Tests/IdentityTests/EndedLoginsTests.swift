@@ -128,6 +128,12 @@ import Testing
         }
     }
 
+    @Test func `a logout everywhere is stored in the form that older nodes read`() {
+        let end = EndedLogins.End.all(user: identifier(1), issuedUpToS: 5)
+        #expect(end.identifier == identifier(1))
+        #expect(end.encoded == Array(#"{"issued_up_to":5}"#.utf8))
+    }
+
     @Test func `what would have ended by itself is forgotten`() {
         let door = Door()
         for number in 0..<5000 as Range<UInt64> {
