@@ -23,8 +23,8 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
         /// May change ownerless records, and may read them even in tables with no explicit `read`
         /// rule. Redis clients that have not logged in write such records, often for sessions.
         @inlinable public static var ownerless: Rights { Rights(rawValue: 4) }
-        /// Creates records without an owner, and needs no login for that. A Redis client has this
-        /// right on this machine until it logs in, and after the admin's login.
+        /// May write without logging in. A Redis client on this machine has this right. With
+        /// `admin`, it makes `Principal.hiddenAdmin` the owner of new records.
         @inlinable public static var writesAsNobody: Rights { Rights(rawValue: 8) }
         /// An API key without the scope `read`, or without `write`. It can still read public
         /// records.
@@ -61,7 +61,7 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
     @inlinable public var isSignedIn: Bool { principal != .anonymous }
     /// The owner of the records that a Redis client creates.
     @inlinable public var author: Principal {
-        rights.contains(.writesAsNobody) ? Principal(rawValue: 0) : principal
+        isAdmin && rights.contains(.writesAsNobody) ? .hiddenAdmin : principal
     }
     @inlinable public var isAdmin: Bool { rights.contains(.admin) }
     /// Whether the caller may change the node's tables, users and connections. An admin's
@@ -108,7 +108,7 @@ public enum WriteRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
 public struct TableRules: Hashable, Sendable, BitwiseCopyable {
     public var read: ReadRule
     public var write: WriteRule
-    /// The admin set `read` explicitly for this table, so the rule also covers ownerless records.
+    /// The admin set `read` explicitly for this table, so it also covers what `unlisted` hides.
     public var isReadSet: Bool
 
     @inlinable
@@ -124,8 +124,15 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
     /// The owners whose records the caller may read.
     @inlinable @inline(__always)
     public func reading(_ asker: Asker) -> OwnerSet {
-        if read == .open { return isReadSet || asker.rights.contains(.ownerless) ? .all : .owned }
+        if read == .open { return OwnerSet.owned.union(unlisted(asker)) }
         return readingClosed(asker)
+    }
+
+    /// Which of the records that are hidden without an explicit `read` rule the caller may read.
+    @inlinable @inline(__always)
+    func unlisted(_ asker: Asker) -> OwnerSet {
+        guard isReadSet || asker.rights.contains(.ownerless) else { return .nothing }
+        return isReadSet || asker.isAdmin ? OwnerSet.ownerless.union(.hiddenAdmin) : .ownerless
     }
 
     /// Whether every record that the caller can read in the table is public. Only such lists are
@@ -137,12 +144,10 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
     @inlinable
     func readingClosed(_ asker: Asker) -> OwnerSet {
         guard asker.isSignedIn, !asker.rights.contains(.readsNothing) else { return .nothing }
-        let ownerless: OwnerSet =
-            isReadSet || asker.rights.contains(.ownerless) ? .ownerless : .nothing
         let reach: OwnerSet
         switch read {
-        case .open: return OwnerSet.owned.union(ownerless)
-        case .authenticated: reach = OwnerSet.owned.union(ownerless)
+        case .open: return OwnerSet.owned.union(unlisted(asker))
+        case .authenticated: reach = OwnerSet.owned.union(unlisted(asker))
         case .owner: reach = asker.isAdmin ? .all : .own
         case .granted: reach = asker.isAdmin || asker.opensTopics ? .all : .nothing
         case .admin: reach = asker.isAdmin ? .all : .nothing
@@ -162,7 +167,7 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
         let reach: OwnerSet
         switch write {
         case .owner: reach = asker.isAdmin ? .all : OwnerSet.own.union(ownerless)
-        case .authenticated: reach = OwnerSet.owned.union(ownerless)
+        case .authenticated: reach = OwnerSet.owned.union(.hiddenAdmin).union(ownerless)
         case .granted: reach = asker.isAdmin || asker.opensTopics ? .all : .nothing
         case .admin: reach = asker.isAdmin ? .all : .nothing
         }
@@ -188,9 +193,10 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
     /// Limits access to the keys that the credential's topics match. The calling code checks each
     /// key.
     @inlinable public static var onlyNamed: OwnerSet { OwnerSet(rawValue: 8) }
+    @inlinable public static var hiddenAdmin: OwnerSet { OwnerSet(rawValue: 16) }
 
     @inlinable public static var owned: OwnerSet { OwnerSet(rawValue: 5) }
-    @inlinable public static var all: OwnerSet { OwnerSet(rawValue: 7) }
+    @inlinable public static var all: OwnerSet { OwnerSet(rawValue: 23) }
 
     @inlinable func narrowed(by asker: Asker) -> OwnerSet {
         self == .nothing || asker.grants == 0 ? self : union(.onlyNamed)
@@ -204,7 +210,11 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
     ) -> Bool {
         if self == .all { return true }
         let whose: OwnerSet =
-            owner == .anonymous ? .ownerless : owner == asker.principal ? .own : .others
+            switch owner {
+            case .anonymous: .ownerless
+            case .hiddenAdmin: .hiddenAdmin
+            default: owner == asker.principal ? .own : .others
+            }
         return contains(whose) && admits(isNamed: isNamed())
     }
 

@@ -9,6 +9,8 @@ public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
     public static let anonymous = Principal(rawValue: 0)
     /// The node itself and its admin. May overwrite any record; the record keeps its owner.
     public static let system = Principal(rawValue: 1)
+    /// Owns what the admin creates over RESP. It has the highest number that a record can store.
+    @inlinable public static var hiddenAdmin: Principal { Principal(rawValue: 0xFF_FFFF) }
     /// Names are numbered from here.
     public static let firstNamed: UInt32 = 2
     public static let principalsMax = 1 << 24 - 2

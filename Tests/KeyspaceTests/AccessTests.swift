@@ -89,7 +89,7 @@ import Testing
             #expect(reading.covers(recordOf: Self.alice, for: asker, isNamed: true))
             // A request from this machine itself sees them.
             let local = asker.adding(.ownerless)
-            #expect(rules.reading(local) == .all)
+            #expect(rules.reading(local) == OwnerSet.all.subtracting(.hiddenAdmin))
         }
         #expect(rules.reading(.admin) == .all)
         #expect(rules.writing(.admin) == .all)

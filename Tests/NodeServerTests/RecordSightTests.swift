@@ -405,10 +405,25 @@ import Wire
         for reader in [try node.asStranger(), try node.asAlice()] {
             #expect(try reader.get("/default/keys").json?.strings == ["page"])
         }
-        expect(401, try node.asStranger().get("/default/key/a"))
+        let stranger = try node.asStranger()
+        for key in ["a", "b", "a", "b"] { expect(401, try stranger.get("/default/key/\(key)")) }
         expect(200, try node.asAdmin().get("/default/key/a"))
         try node.setRule("public", "default")
         #expect(try node.asStranger().get("/default/keys").json?.strings?.count == 4)
+    }
+
+    @Test func `other Redis clients cannot read or change what the admin wrote`() throws {
+        let node = try TableNode(NodeShape(io: .epoll, shards: 2))
+        let (admin, alice) = (try node.asAdminOverRESP(), try node.asAliceOverRESP())
+        #expect(try admin.ask("SET", "a", "1") == "OK")
+        for other in [try RESPCaller(node.server), alice] {
+            #expect(try other.ask("GET", "a") != "1")
+            #expect(try other.ask("SET", "a", "2").contains("NOPERM"))
+            _ = try other.ask("DEL", "a")
+        }
+        #expect(try admin.ask("INCR", "a") == "2")
+        try node.setRule("authenticated", "default", "write")
+        #expect(try alice.ask("SET", "a", "3") == "OK")
     }
 
     @Test func `a record without an owner is seen by the same clients on every shard`() throws {

@@ -268,7 +268,7 @@ extension Shard {
     @inline(never)
     mutating func countLateWrite(_ command: borrowing Command) {
         let user = command.principal
-        guard user.rawValue >= Principal.firstNamed else { return }
+        guard user.rawValue >= Principal.firstNamed, user != .hiddenAdmin else { return }
         let bytes =
             unsafe LogRecord.overheadBytesMax + command.key.bytes.count + command.value.bytes.count
             + command.splice.inserted.count

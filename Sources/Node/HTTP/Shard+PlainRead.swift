@@ -82,8 +82,9 @@ import Wire
     private(set) var name = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
 
     /// Caches an owner's name for replies. False: the name needs JSON escapes, or the record has no
-    /// owner. Only the general path checks who may read a record without an owner.
+    /// owner or a hidden one. Only the general path checks who may read such a record.
     mutating func remember(_ number: UInt32, _ owners: OwnerNumbers) -> Bool {
+        guard number != RecordOwner.hiddenAdmin.rawValue else { return false }
         let name = unsafe owners.name(of: number)
         guard name.count > 0, unsafe LooseText.isWord(name) else { return false }
         self.number = number

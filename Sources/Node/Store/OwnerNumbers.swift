@@ -79,8 +79,8 @@ import Synchronization
     /// The name of a record's owner. The bytes stay valid to the end of the process.
     func name(of number: UInt32) -> UnsafeRawBufferPointer {
         let place = Int(number) - Int(Principal.firstNamed)
-        guard place >= 0 else {
-            return unsafe number == Principal.system.rawValue
+        guard place >= 0, number != Principal.hiddenAdmin.rawValue else {
+            return unsafe number != Principal.anonymous.rawValue
                 ? Self.builtIn(Self.adminName) : UnsafeRawBufferPointer(start: nil, count: 0)
         }
         let published = unsafe state.pointee.published.load(ordering: .acquiring)
@@ -91,6 +91,7 @@ import Synchronization
 
     /// The identifier of a record's owner.
     func identifier(of number: UInt32) -> Identifier {
+        if number == Principal.hiddenAdmin.rawValue { return Self.hiddenAdmin }
         let place = Int(number) - Int(Principal.firstNamed)
         guard place >= 0 else {
             return number == Principal.system.rawValue ? .admin : Self.nobody
@@ -104,6 +105,7 @@ import Synchronization
 
     /// Stands for `Principal.anonymous` where a record leaves the process.
     static let nobody = Identifier(high: 0, low: 0)
+    private static let hiddenAdmin = Identifier(high: 0, low: 3)
 
     /// The number of a user, who gets one now if they have none. nil: the name is too long, or
     /// there are too many users.
@@ -115,6 +117,7 @@ import Synchronization
         guard name.count <= Self.nameBytesMax else { return nil }
         if id == .admin { return Principal.system.rawValue }
         if id == Self.nobody { return Principal.anonymous.rawValue }
+        if id == Self.hiddenAdmin { return Principal.hiddenAdmin.rawValue }
         var hasher = Hasher()
         hasher.combine(id)
         let tag = UInt64(UInt(bitPattern: hasher.finalize())) >> 32
