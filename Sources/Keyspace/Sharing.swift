@@ -55,7 +55,7 @@ extension Keyspace {
         isOverfull = true
         defer { isRestoring = false }
         let applied = apply(incoming, splicing: splice, on: base, at: now, isLogged: true)
-        if applied == .taken {
+        if applied == .taken, grownInOldLog.remove(incoming.key.hash) == nil {
             spliced = SplicedChange(position: position, base: base, splice: splice)
         }
         return applied

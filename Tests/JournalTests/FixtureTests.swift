@@ -108,6 +108,10 @@ import Testing
         #expect(try Salvage(disk).report.isSound)
     }
 
+    @Test func `a version that misreads a string's new expiry refuses the directory`() throws {
+        #expect(try Self.written().contents(of: "manifest")[8] > 1)
+    }
+
     @Test(arguments: [second, third])
     func `changes of parts and ends of transactions are read, whatever the number of shards`(
         _ root: String

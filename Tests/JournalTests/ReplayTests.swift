@@ -46,6 +46,19 @@ import Testing
             }
         }
 
+        /// Merges another node's splice. True: the log would get the whole value.
+        func mergeLogsValue(_ sample: Sample) -> Bool {
+            sample.withRecord { record in
+                let incoming = Incoming(
+                    Key(0, record.key, keyspace.hashing), Value(record.valueKind, record.value),
+                    version: record.version, stamp: record.stamp, created: record.created,
+                    owner: .anonymous)
+                let applied = keyspace.merge(
+                    incoming, splicing: record.splice, on: record.base, at: now)
+                return applied == .taken && keyspace.spliced.position != keyspace.position
+            }
+        }
+
         var list: [String]? {
             Array("key".utf8).withUnsafeBytes { key in
                 guard let record = keyspace.get(Key(0, key, keyspace.hashing), at: now),
@@ -100,6 +113,9 @@ import Testing
         more.value = String(repeating: "x", count: 3000)
         #expect([loader.take(short), loader.take(more)] == [.taken, .taken])
         #expect([loader.persistLogsValue(), loader.persistLogsValue()] == [true, false])
+        let member = try Loader()
+        member.take(short)
+        #expect(member.mergeLogsValue(more))
     }
 
     @Test func `a change is made on the list it was made on, once, however often it comes`() throws

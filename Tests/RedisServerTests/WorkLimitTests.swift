@@ -38,8 +38,11 @@ import Testing
         #expect(try alice.ask(["GEOADD", "g"] + places).contains("at most 32768 words"))
         #expect(try alice.ask(["GEOADD", "g"] + places.dropLast(300)) == "10900")
         #expect(try alice.ask(["RPUSH", "l"] + many(20_000, "1")) == "20000")
+        for name in ["DUMP", "SORT"] { #expect(try !alice.ask(name, "l").hasPrefix("-")) }
         #expect(try alice.ask("SADD", "s", "m") == "1")
         let search = ["GEOSEARCH", "g", "FROMLONLAT", "1", "1", "BYRADIUS", "1", "km", "WITHDIST"]
+        #expect(
+            try alice.ask(["GEOADD", "g"] + (0..<2000).flatMap { ["1", "1", "n\($0)"] }) == "2000")
         for words in [
             ["GEOPOS", "g"] + many(20_000, "m"), search, ["SRANDMEMBER", "s", "-40000"],
             ["SORT_RO", "l", "BY", "no*", "LIMIT", "0", "1"], ["CONFIG", "GET"] + many(1024, "x"),
@@ -54,7 +57,7 @@ import Testing
     func `a transaction that would take long is refused before it changes anything`(
         _ shape: NodeShape
     ) throws {
-        let server = try shape.start()
+        let server = try shape.start(["--scripts", "everyone"])
         let alice = try login("alice", server)
         #expect(try alice.ask("SETRANGE", "big", "4000000", "x") == "4000001")
         #expect(try alice.ask("SADD", "s", "m") == "1")
@@ -63,7 +66,11 @@ import Testing
             many(100, "BITOP NOT big big"), many(30, "SRANDMEMBER s -30000"),
             ["COPY big new"] + many(100, "COPY new other REPLACE"),
             ["SETRANGE new 4000000 x"] + many(100, "BITOP NOT new new"),
-            [push] + many(200, "SORT new STORE other"),
+            [push] + many(600, "SORT new STORE other"), many(80, push) + ["SORT new STORE other"],
+            many(40, "SADD new " + (0..<1000).map { "\($0)" }.joined(separator: " ")) + [
+                "SPOP new 40000"
+            ],
+            ["SMOVE s new m", "SRANDMEMBER new -40000"],
         ] {
             let reply = try exec(alice, ["SET first 1"] + lines)
             #expect(reply.hasPrefix("-EXECABORT") && reply.contains("500 ms"), "\(lines[1])")
@@ -71,7 +78,15 @@ import Testing
         #expect(try alice.ask("EXISTS", "first", "new", "other") == "0")
         #expect(try exec(try RESPCaller(server), many(9, "SRANDMEMBER s -40000")).hasPrefix("[[m"))
         let bob = try login("bob", server)
-        #expect(try exec(bob, many(10, "BITCOUNT big")).contains("other owners"))
+        #expect(try exec(bob, many(100, "BITCOUNT big")).contains("other owners"))
+        let small = (0..<500).flatMap { _ in
+            ["PUBLISH c m", "LPUSH q x", "LTRIM q 0 99", "EVAL return(1) 0"]
+        }
+        #expect(try exec(bob, ["SCARD s"] + small).hasPrefix("[1 0 1 OK 1"))
+        // The stored elements and the new ones each fit into a step, but their sum does not.
+        #expect(try alice.ask(["RPUSH", "new"] + many(40_000, "1")) == "40000")
+        #expect(
+            try exec(alice, many(40, push) + ["SORT new STORE other"]).hasSuffix("80000 80000]"))
     }
 
     @Test(arguments: NodeShape.few)

@@ -41,10 +41,13 @@ extension Shard {
     private mutating func shareLong(_ change: Change) {
         let hash = unsafe store.keyspace.hashing.hash(change.table, change.record.key)
         let isSplice = change.position == store.keyspace.spliced.position
+        let splice = store.keyspace.spliced.splice
+        // A member of an earlier version misreads a splice that only changes a string's expiry.
+        if change.record.kind.isString, unsafe splice.inserted.isEmpty { return shareLate(change) }
         // A record in `late` cannot be sent as a splice, because the members lack its previous
         // version.
         guard isSplice, store.peers.late[hash] == nil, !change.record.hasExpiringFields,
-            unsafe store.keyspace.spliced.splice.inserted.count < change.record.valueCount,
+            unsafe splice.inserted.count < change.record.valueCount,
             store.peers.spliced.count < Peers.splicedMax || store.peers.spliced[hash] != nil
         else { return shareLate(change) }
         var record = logRecord(of: change)

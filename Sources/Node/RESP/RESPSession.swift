@@ -12,6 +12,8 @@ struct RESPContext: BitwiseCopyable {
     var version: UInt8 = 2
     /// The step that a coordinator asks of a participant. `whole` is the command itself.
     var step = PartStep.whole
+    /// The command's MULTI was admitted with all its work known, so it must run whole.
+    var isWeighed = false
     /// The transaction that the command belongs to, which has already locked the keys; 0: none.
     var transaction: UInt64 = 0
     /// The id of the client's connection; 0: the node made the command itself.
@@ -220,7 +222,7 @@ enum PartStep: UInt8 {
     /// Whether the work of any queued command may depend on stored values.
     private(set) var isCostly = false
 
-    var runsScripts: Bool { entries.contains { $0.facts.command.runsScript } }
+    private(set) var runsScripts = false
 
     /// False: client memory is full, and the command was not added.
     @discardableResult
@@ -242,6 +244,7 @@ enum PartStep: UInt8 {
         }
         let place = Place.packed(block: fullBlocks.count, offset: offset * 8)
         if facts.flags.contains(.costly) { isCostly = true }
+        if facts.command.runsScript { runsScripts = true }
         entries.append(Entry(facts: facts, context: context, place: place))
         return true
     }
@@ -254,6 +257,7 @@ enum PartStep: UInt8 {
         if let held, !held.grow(by: Self.bytes(adopting: command)) { return false }
         bytes += command.words.packedBytes
         if facts.flags.contains(.costly) { isCostly = true }
+        if facts.command.runsScript { runsScripts = true }
         entries.append(Entry(facts: facts, context: context, place: .adopted(index: adopted.count)))
         adopted.append(command)
         return true

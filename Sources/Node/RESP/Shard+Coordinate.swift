@@ -491,6 +491,8 @@ extension Shard {
     ) -> Bool {
         var context = entry.context
         context.transaction = unsafe transaction.pointee.id
+        context.isWeighed =
+            unsafe transaction.pointee.kind == .exec && !transaction.pointee.queue.runsScripts
         if entry.facts.flags.contains(.write) {
             unsafe transaction.pointee.hasBegunWriting = true
         }

@@ -47,7 +47,7 @@ extension Shard {
             out.error(Self.heldBack)
             return true
         }
-        guard facts.flags.contains(.costly), !facts.isSliced,
+        guard facts.flags.contains(.costly), !facts.isSliced, !context.isWeighed,
             effort(facts, words, context) > Self.commandEffortUsMax
         else { return false }
         out.error(Self.tooMuchWork)
@@ -80,9 +80,14 @@ extension Shard {
         case .hscan, .sscan, .zscan: return effortOfScan(words, context)
         case .pubsub where unsafe !words[1].isOption("numsub") && !words[1].isOption("shardnumsub"):
             return unsafe resp.pointee.channels.nameCount * (1 + words[words.count - 1].count / 8)
+        case .hrandfield:
+            let fields = unsafe peekMembers(words[1], context.table)
+            let expiringUs = fields?.hasExpired(at: turn.wallMs) == true ? fields?.count ?? 0 : 0
+            return expiringUs + facts.effort(words, on: size(facts, words, context)) + 1
         case .lpop, .rpop, .lmpop, .blmpop, .spop, .zpopmin, .zpopmax, .zmpop, .bzmpop,
-            .hrandfield, .srandmember, .zrandmember:
-            return effortOfTaking(facts, words, context)
+            .srandmember, .zrandmember:
+            if facts.hasOneKey, words.count == 2 { return 1 }
+            return facts.effort(words, on: size(facts, words, context)) + 1
         case .lmove, .rpoplpush, .blmove, .brpoplpush:
             guard let value = unsafe peek(words[1], context.table), value.kind == .list else {
                 return 1
@@ -121,33 +126,6 @@ extension Shard {
             if value.kind.hasMembers { size.count += unsafe Members(value.bytes).count }
         }
         return size
-    }
-
-    /// Pops and random draws cost as much as they take. A negative count draws with repetition.
-    private mutating func effortOfTaking(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
-    ) -> Int {
-        let hasCount =
-            unsafe facts.hasOneKey ? words.count > 2 : words[words.count - 2].isOption("count")
-        var asked: Int64 = 1
-        if hasCount {
-            asked = unsafe RESPNumber.integer(words[facts.hasOneKey ? 2 : words.count - 1]) ?? 1
-        }
-        if facts.command == .hrandfield, let fields = unsafe peekMembers(words[1], context.table),
-            fields.hasExpired(at: turn.wallMs)
-        {
-            return fields.count
-        }
-        guard hasCount, case let stored = size(facts, words, context), stored.count > 0 else {
-            return 1
-        }
-        let repeats = asked < 0 && !facts.flags.contains(.write)
-        let count = Int(min(asked.magnitude, UInt64(repeats ? 1 << 30 : stored.count)))
-        let copyUs = count * (stored.bytes / stored.count) / 256
-        switch facts.command {
-        case .lpop, .rpop, .lmpop, .blmpop: return count / 16 + copyUs + 1
-        default: return 2 * count + copyUs + 1
-        }
     }
 
     /// A command may visit all members of its collections, or only those that it returns.
@@ -215,11 +193,38 @@ extension CommandFacts {
         case .sort, .sortRO:
             // A pattern may name keys of any size. `SortBudget` limits what is copied from them.
             let patterns = (1..<words.count).count { unsafe words[$0].contains(UInt8(ascii: "*")) }
-            return copyUs + size.count * (6 + 10 * patterns)
-        case .dump: return 2 * (copyUs + size.count)
+            return copyUs + size.count * (1 + 3 * patterns)
+        case .dump: return 2 * copyUs + size.count / 4
+        case .bitcount: return size.bytes / 2048
+        case .lpop, .rpop, .lmpop, .blmpop, .spop, .zpopmin, .zpopmax, .zmpop, .bzmpop,
+            .hrandfield, .srandmember, .zrandmember:
+            return effortOfTaking(words, from: size)
+        // These use one element, or remove each element only once.
+        case .lmove, .rpoplpush, .blmove, .brpoplpush, .ltrim, .zremrangebyrank, .zremrangebyscore,
+            .zremrangebylex, .geoadd, .geopos, .geohash, .geodist, .pfadd, .pfcount, .strlen,
+            .getrange, .substr, .object, .bitfieldRO:
+            return size.bytes / max(1, size.count) / 4096
         case .copy, .rename, .renamenx, .move, .lrem, .linsert: return copyUs + size.count / 64
         case .restore: return words.packedBytes / 128
-        default: return copyUs + 4 * size.count
+        default:
+            let isWalk =
+                isSliced && hasOneKey || command == .hscan || command == .sscan || command == .zscan
+            return isWalk ? size.bytes / 4096 + size.count / 32 : copyUs + 2 * size.count
+        }
+    }
+
+    /// Pops and random draws cost as much as they take. A negative count draws with repetition,
+    /// and one member that arrives later in a transaction is enough for that.
+    private func effortOfTaking(_ words: RESPWords, from size: ValueSize) -> Int {
+        guard unsafe hasOneKey ? words.count > 2 : words[words.count - 2].isOption("count"),
+            let asked = unsafe RESPNumber.integer(words[hasOneKey ? 2 : words.count - 1])
+        else { return 0 }
+        let repeats = asked < 0 && !flags.contains(.write)
+        let count = Int(min(asked.magnitude, UInt64(repeats ? 1 << 26 : size.count)))
+        let copyUs = count * (size.bytes / max(1, size.count)) / 256
+        switch command {
+        case .lpop, .rpop, .lmpop, .blmpop: return count / 16 + copyUs
+        default: return 2 * count + copyUs
         }
     }
 

@@ -86,10 +86,12 @@ extension Shard {
         weighing.next += 1
         weighing.target = nil
         weighing.effortUs += words.count / 2 + 1
-        weighing.doubtUs += sent.bytes / 256 + (facts.hasKeys ? 0 : 1000)
+        weighing.doubtUs += sent.bytes / 256
+        if !facts.hasKeys, !facts.flags.contains(.fast) { weighing.doubtUs += 1000 }
+        if facts.command == .publish {
+            weighing.doubtUs += unsafe min(1000, 10 * resp.pointee.channels.patternCount)
+        }
         if facts.command == .keys { weighing.doubtUs += effort(facts, words, entry.context) }
-        // A script's commands are not known yet.
-        if facts.command.runsScript { weighing.doubtUs += Weighing.longUs }
         guard queue.isCostly, !isDivided(facts, words) || facts.flags.contains(.denyoom),
             let first = facts.keys(words).first
         else { return false }
@@ -120,15 +122,20 @@ extension Shard {
         for place in facts.keys(words) where place != target {
             added.add(weighing.grown[hash(place)] ?? ValueSize())
         }
-        if target != nil || facts.command == .lrem || facts.command == .linsert {
-            weighing.effortUs += facts.effort(words, on: added)
+        let addedUs = added.bytes > 0 ? facts.effort(words, on: added) : 0
+        if !facts.isSliced, addedUs > Self.commandEffortUsMax {
+            weighing.effortUs += addedUs + Weighing.effortUsMax
+        } else if target != nil || facts.command == .lrem || facts.command == .linsert {
+            weighing.effortUs += addedUs
         } else {
-            // Most commands touch a small part of a value, and a removal does its work only once.
-            weighing.doubtUs += facts.effort(words, on: added)
+            // Most commands touch a small part of a value.
+            weighing.doubtUs += addedUs
         }
         if let target {
             weighing.target = hash(target)
             weighing.grown[hash(target)] = added
+        } else if facts.command == .move {
+            weighing.target = hash(first)
         } else if facts.flags.contains(.denyoom) {
             weighing.grown[hash(first), default: ValueSize()].add(sent)
         }
@@ -164,7 +171,9 @@ extension Shard {
         } else if weight.effortUs > Self.commandEffortUsMax {
             weight.effortUs += Weighing.effortUsMax
         }
-        if facts.targetPlace(words) != nil { weight.sources = size(facts, words, head.context) }
+        if facts.targetPlace(words) != nil || facts.command == .move {
+            weight.sources = size(facts, words, head.context)
+        }
         unsafe withUnsafeBytes(of: weight) {
             unsafe postReply($0, telling: 0, to: shard, ticket: head.ticket)
         }
@@ -179,7 +188,10 @@ extension Shard {
             unsafe end(transaction, Array("-\(lead)\(refusal)\r\n".utf8))
             return false
         }
-        if weighing.effortUs + weighing.doubtUs > Weighing.longUs {
+        // A script's commands are not known yet.
+        if unsafe weighing.effortUs + weighing.doubtUs > Weighing.longUs
+            || transaction.pointee.queue.runsScripts
+        {
             unsafe transaction.pointee.isLong = true
         }
         let user = unsafe transaction.pointee.asker.principal

@@ -232,7 +232,7 @@ extension Shard {
         }
         let isPlain = search.target == nil && !search.withDistance && !search.withPoint
         let found = search.count > 0 ? min(near, search.count) : near
-        return 2 * near + found * ((isPlain ? 0 : 5) + members.bytes / members.count / 256) + 1
+        return near + found * ((isPlain ? 0 : 5) + members.bytes / members.count / 256) + 1
     }
 
     private func placesFound(
