@@ -51,6 +51,8 @@ import Testing
             #expect(try !admin.ask(words).hasPrefix("-"), "\(words[0])")
         }
         #expect(try !alice.ask(search + ["COUNT", "1"]).hasPrefix("-"))
+        let dumpOfSet = "\u{2}" + String(repeating: "x", count: 400_000)
+        #expect(try alice.ask("RESTORE", "r", "0", dumpOfSet).contains("at most 70 ms"))
     }
 
     @Test(arguments: NodeShape.few)
@@ -101,6 +103,15 @@ import Testing
         }
         let alice = try login("alice", server)
         for _ in 0..<2 { #expect(try !exec(alice, lines).contains("-")) }
+    }
+
+    @Test func `reads of a value that the transaction itself has grown count as work`() throws {
+        let server = try Server.start()
+        let alice = try login("alice", server)
+        let reply = try exec(alice, ["SETRANGE k 4000000 x"] + many(3000, "BITCOUNT k"))
+        #expect(reply.hasPrefix("-EXECABORT"), "\(reply.prefix(100))")
+        #expect(try alice.ask("EXISTS", "k") == "0")
+        withExtendedLifetime(server) {}
     }
 
     @Test func `a user does not lock a key that the user may not use`() throws {

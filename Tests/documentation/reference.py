@@ -75,6 +75,9 @@ def answer_to(place, language, source, is_stream, is_text):
     return json.loads(found[0])
 
 
+TIME = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z")
+
+
 def differences(found, wanted, path=""):
     """Where an answer is not as the example says. Times, names of nodes and counts may differ, and what has a `…`."""
     if isinstance(wanted, dict) and isinstance(found, dict):
@@ -90,6 +93,8 @@ def differences(found, wanted, path=""):
             yield from differences(found[0], wanted[0], f"{path}0.")
         elif found != wanted:
             yield f"{path} is {found} instead of {wanted}"
+    elif isinstance(wanted, str) and TIME.fullmatch(wanted) and TIME.fullmatch(found):
+        return
     elif found != wanted and (isinstance(wanted, str) and "…" not in wanted and "token" not in path and "node_id" not in path):
         yield f"{path} is {found!r} instead of {wanted!r}"
 

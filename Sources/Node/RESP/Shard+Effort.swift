@@ -205,7 +205,10 @@ extension CommandFacts {
             .getrange, .substr, .object, .bitfieldRO:
             return size.bytes / max(1, size.count) / 4096
         case .copy, .rename, .renamenx, .move, .lrem, .linsert: return copyUs + size.count / 64
-        case .restore: return words.packedBytes / 128
+        case .restore:
+            // The first byte is the type: a string, a plain collection, or a compressed one.
+            let type = unsafe words[3].first ?? 0
+            return words.packedBytes * (type == 0 ? 1 : type <= 5 ? 40 : 256) / 128
         default:
             let isWalk =
                 isSliced && hasOneKey || command == .hscan || command == .sscan || command == .zscan

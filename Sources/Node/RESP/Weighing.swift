@@ -125,10 +125,12 @@ extension Shard {
         let addedUs = added.bytes > 0 ? facts.effort(words, on: added) : 0
         if !facts.isSliced, addedUs > Self.commandEffortUsMax {
             weighing.effortUs += addedUs + Weighing.effortUsMax
-        } else if target != nil || facts.command == .lrem || facts.command == .linsert {
+        } else if target != nil || !facts.flags.contains(.write) || facts.command == .lrem
+            || facts.command == .linsert
+        {
             weighing.effortUs += addedUs
         } else {
-            // Most commands touch a small part of a value.
+            // Most writes touch a small part of a value.
             weighing.doubtUs += addedUs
         }
         if let target {
