@@ -1,6 +1,7 @@
 """Runs the samples of docs/openapi.json, once in each language, and compares what the node answers."""
 import json
 import os
+import re
 import signal
 import subprocess
 
