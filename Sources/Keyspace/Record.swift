@@ -68,7 +68,9 @@ public struct Record: Equatable {
 
     /// The key's bytes.
     @inlinable public var key: UnsafeRawBufferPointer {
-        unsafe UnsafeRawBufferPointer(start: base + keyOffset, count: keyCount)
+        @inline(__always) get {
+            unsafe UnsafeRawBufferPointer(start: base + keyOffset, count: keyCount)
+        }
     }
 
     @inlinable public var valueCount: Int { Int(read(0, UInt32.self)) }
@@ -99,8 +101,10 @@ public struct Record: Equatable {
     @inlinable public var table: TableNumber { read(22, UInt32.self) >> 8 }
 
     @inlinable public var kind: ValueKind {
-        let kind = read(6, UInt8.self) & 3
-        return ValueKind(rawValue: kind < Record.membersKind ? kind : membersKind) ?? .json
+        @inline(__always) get {
+            let kind = read(6, UInt8.self) & 3
+            return ValueKind(rawValue: kind < Record.membersKind ? kind : membersKind) ?? .json
+        }
     }
 
     /// The collection's kind: hash, set or sorted set.
@@ -119,8 +123,10 @@ public struct Record: Equatable {
 
     /// The stamp of the write that created the key. Ownership dates from that write.
     @inlinable public var created: Stamp {
-        guard has(Flag.created) else { return stamp }
-        return Stamp(rawValue: read(expiryOffset + (has(Flag.expires) ? 16 : 0), UInt64.self))
+        @inline(__always) get {
+            guard has(Flag.created) else { return stamp }
+            return Stamp(rawValue: read(expiryOffset + (has(Flag.expires) ? 16 : 0), UInt64.self))
+        }
     }
 
     /// Whether the record marks a deleted key. It has no value, but keeps the key's version.
@@ -295,9 +301,11 @@ extension Record {
 
     /// The used part of the value. The rest is spare room that need not be persisted.
     @inlinable public var written: UnsafeRawBufferPointer {
-        let value = unsafe value
-        guard read(6, UInt8.self) & 3 == Record.membersKind else { return unsafe value }
-        return unsafe UnsafeRawBufferPointer(rebasing: value[..<membersBytes])
+        @inline(__always) get {
+            let value = unsafe value
+            guard read(6, UInt8.self) & 3 == Record.membersKind else { return unsafe value }
+            return unsafe UnsafeRawBufferPointer(rebasing: value[..<membersBytes])
+        }
     }
 
     @usableFromInline var membersBytes: Int { unsafe Members(value).usedBytes }

@@ -23,7 +23,12 @@ extension Shard {
             let startNs = isMeasured(facts) ? Clock.monotonicNs() : 0
             let isTogether = !facts.hasOneKey && mayWriteSeveral(facts, words)
             if isTogether { beginAtomicWrites() }
-            executeWhole(facts, words, context, into: &out)
+            // `executeWhole` is too large to be inlined, and a call costs 28 instructions.
+            switch facts.command {
+            case .get: get(words, context, into: &out)
+            case .set: set(words, context, into: &out)
+            default: executeWhole(facts, words, context, into: &out)
+            }
             if isTogether { endAtomicWrites() }
             if startNs != 0 { noteDuration(facts, words, since: startNs) }
         } else {
@@ -39,7 +44,6 @@ extension Shard {
         }
     }
 
-    @inline(__always)
     mutating func executeWhole(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter

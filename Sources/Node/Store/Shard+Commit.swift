@@ -15,12 +15,21 @@ extension Shard {
         guard hasLogRoom(for: command) else { return .unwritable }
         let reply = store.keyspace.run(command, at: turn.wallMs)
         if store.keyspace.changeCount > 0 { recordChanges() }
-        if store.isJournalBehind, reply.position > 0 { countLateWrite(command) }
-        if reply.status == .outOfMemory {
-            figures.tally.refusedForMemory &+= 1
-            unsafe reachMemoryLimit(for: command.value.bytes.count)
+        if store.isJournalBehind || reply.status == .outOfMemory {
+            countPressure(command, reply.status, hasWritten: reply.position > 0)
         }
         return reply
+    }
+
+    /// Kept apart, so that `change` is small enough to be inlined.
+    @inline(never)
+    private mutating func countPressure(
+        _ command: borrowing Command, _ status: Reply.Status, hasWritten: Bool
+    ) {
+        if store.isJournalBehind, hasWritten { countLateWrite(command) }
+        guard status == .outOfMemory else { return }
+        figures.tally.refusedForMemory &+= 1
+        unsafe reachMemoryLimit(for: command.value.bytes.count)
     }
 
     /// Passes each change of the last keyspace call to all its consumers, in the order below. Must
