@@ -55,6 +55,8 @@ public struct Keyspace: ~Copyable {
         public var addressBytes = 32 << 30
         /// The most tombstones that are kept. With short keys, 16 Ki of them take about 1.3 MiB.
         public var tombstonesMax = 16_384
+        /// The most memory that they take, with their keys. No quota counts it.
+        public var tombstoneBytesMax = Int.max
         /// How long a tombstone is kept. It must outlast a node's time offline, or that node could
         /// bring back deleted records.
         public var tombstoneLifeMs: Int64 = 24 * 3_600_000
@@ -192,7 +194,8 @@ public struct Keyspace: ~Copyable {
             base: base, segmentBytes: settings.segmentBytes, segmentsMax: layout.segments,
             table: base + layout.table)
         index = Index(pages: &pages, records: records, hashing: hashing)
-        tombstones = Tombstones(entriesMax: settings.tombstonesMax)
+        tombstones = Tombstones(
+            entriesMax: settings.tombstonesMax, bytesMax: settings.tombstoneBytesMax)
         tombstoneLifeMs = settings.tombstoneLifeMs
         clock = HybridClock(origin: settings.origin)
         unsafe tables = .allocate(capacity: tablesCapacity)

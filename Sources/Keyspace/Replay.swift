@@ -124,7 +124,7 @@ extension Keyspace {
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         if ref != 0 {
             unsafe records[ref].write(head, recency: recency, key: records[ref].key, value: none)
-            remember(key.hash, incoming.stamp, at: now)
+            remember(key.hash, incoming.stamp, keyBytes: records[ref].keyCount, at: now)
             return records[ref]
         }
         open(key.table)
@@ -135,7 +135,7 @@ extension Keyspace {
         guard new != 0 else { return nil }
         unsafe records[new].write(head, recency: recency, key: key.bytes, value: none)
         index.insert(key.hash, new, &pages)
-        remember(key.hash, incoming.stamp, at: now)
+        remember(key.hash, incoming.stamp, keyBytes: records[new].keyCount, at: now)
         return records[new]
     }
 }

@@ -3,25 +3,39 @@ import Invariant
 /// The deleted keys whose versions are still remembered, oldest first.
 ///
 /// A tombstone preserves a key's version after a delete, and keeps a late old write from bringing
-/// the key back. Tombstones are limited by age and by count, so endless creating and deleting costs
-/// a fixed amount of memory. At the count limit the oldest is dropped, and its key restarts at
-/// version 1.
+/// the key back. Tombstones are limited by age, count and bytes, so endless creating and
+/// deleting costs a fixed amount of memory. At a limit the oldest is dropped, and its key restarts
+/// at version 1.
 @safe
 struct Tombstones: ~Copyable {
     struct Entry {
         var hash: UInt64
         var stamp: Stamp
+        /// The time, above 11 bits for the length of the key.
+        private let packed: Int64
+
+        init(hash: UInt64, stamp: Stamp, sinceMs: Int64, keyBytes: Int) {
+            self.hash = hash
+            self.stamp = stamp
+            packed = sinceMs << 11 | Int64(min(keyBytes, 2047))
+        }
+
         /// When the key was deleted or expired.
-        var sinceMs: Int64
+        var sinceMs: Int64 { packed >> 11 }
+
+        /// The key, and about 80 bytes for the record's header, the index and this entry.
+        var bytes: Int { Int(packed & 2047) + 80 }
     }
 
     var entriesMax: Int
+    private var bytesLeft: Int
     private var entries: UnsafeMutablePointer<Entry>
     private var capacity = 64
     private var first = 0
     private(set) var count = 0
 
-    init(entriesMax: Int) {
+    init(entriesMax: Int, bytesMax: Int) {
+        bytesLeft = max(1, bytesMax)
         self.entriesMax = max(1, entriesMax)
         unsafe entries = .allocate(capacity: capacity)
     }
@@ -30,7 +44,7 @@ struct Tombstones: ~Copyable {
 
     var bytes: Int { capacity * MemoryLayout<Entry>.stride }
 
-    var isFull: Bool { count >= entriesMax }
+    var isFull: Bool { count >= entriesMax || bytesLeft <= 0 }
 
     var oldest: Entry? {
         count == 0 ? nil : unsafe entries[first]
@@ -41,9 +55,11 @@ struct Tombstones: ~Copyable {
         if count == capacity { grow() }
         unsafe entries[(first + count) & (capacity - 1)] = entry
         count += 1
+        bytesLeft -= entry.bytes
     }
 
     mutating func dropOldest() {
+        bytesLeft += unsafe entries[first].bytes
         first = (first + 1) & (capacity - 1)
         count -= 1
     }

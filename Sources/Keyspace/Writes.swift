@@ -349,7 +349,7 @@ extension Keyspace {
             unsafe records[new].write(head, recency: recency, key: old.key, value: none)
             index.replace(hash, ref, with: new)
             arena.markDead(ref, old)
-            remember(hash, stamp, at: now)
+            remember(hash, stamp, keyBytes: old.keyCount, at: now)
             return records[new]
         }
         let oldBytes = old.blockBytes
@@ -357,7 +357,7 @@ extension Keyspace {
         unsafe old.write(head, recency: recency, key: old.key, value: none)
         arena.shrink(ref, from: oldBytes, to: bytes)
         cleaningDebt += (oldBytes - bytes) * 2
-        remember(hash, stamp, at: now)
+        remember(hash, stamp, keyBytes: old.keyCount, at: now)
         return old
     }
 
@@ -376,9 +376,10 @@ extension Keyspace {
         if records[ref].expiresAt != 0 { dropEnd(of: ref) }
     }
 
-    mutating func remember(_ hash: UInt64, _ stamp: Stamp, at now: Int64) {
+    mutating func remember(_ hash: UInt64, _ stamp: Stamp, keyBytes: Int, at now: Int64) {
         while tombstones.isFull { forgetOldestTombstone() }
-        tombstones.append(Tombstones.Entry(hash: hash, stamp: stamp, sinceMs: now))
+        tombstones.append(
+            Tombstones.Entry(hash: hash, stamp: stamp, sinceMs: now, keyBytes: keyBytes))
     }
 
     mutating func forgetOldestTombstone() {

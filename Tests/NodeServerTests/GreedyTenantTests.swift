@@ -130,4 +130,56 @@ import Testing
         #expect(try redis.ask("EXEC").hasPrefix("-EXECABORT "))
         #expect(try redis.ask("SET", "a", String(long.prefix(100_000))) == "OK")
     }
+
+    @Test func `cannot fill the memory with deleted keys`() throws {
+        let server = try Server.start(["--max-memory", "8MiB", "--shards", "1"])
+        let redis = try Tenant("mallory", on: server).redis(server)
+        let long = String(repeating: "k", count: 1000)
+        for first in stride(from: 0, to: 10_000, by: 50) {
+            for number in first..<first + 50 {
+                try redis.say("SET", "\(number)\(long)", "1")
+                try redis.say("DEL", "\(number)\(long)")
+            }
+            for _ in 0..<100 { try #require(!RESPCaller.text(try redis.hear()).contains("OOM")) }
+        }
+        #expect(try Tenant("ada", on: server).redis(server).ask("SET", "k", long) == "OK")
+    }
+
+    @Test(arguments: [false, true])
+    func `or a stranger leaves others a part of the body budget`(_ isStranger: Bool) throws {
+        let server = try Server.start([
+            "--body-budget", "1MiB", "--max-value", "128KiB", "--body-timeout", "10m", "--shards",
+            "1",
+        ])
+        let (mallory, ada) = (try Tenant("mallory", on: server), try Tenant("ada", on: server))
+        let login = isStranger ? "" : "Authorization: Bearer \(mallory.token)\r\n"
+        let head = "POST /t/keys HTTP/1.1\r\nHost: t\r\n\(login)Content-Length: 16000\r\n"
+        let long = "X: \(String(repeating: "x", count: 2000))\r\n\r\n"
+        let clients = try (0..<80).map { _ in try server.connect() }
+        for client in clients { try client.send(head + long + " ") }
+        #expect(try clients[79].reply().status == 503)
+        let value = String(repeating: "v", count: 100_000)
+        expect(201, try ada.caller(server).put("/t/key/k", "\"\(value)\""))
+        #expect(try ada.redis(server).ask("SET", "k", value) == "OK")
+        withExtendedLifetime(clients) {}
+    }
+
+    @Test func `has a share of the memory for open transactions`() throws {
+        let server = try Server.start(["--client-memory", "8MiB", "--max-value", "1MiB"])
+        let (mallory, ada) = (try Tenant("mallory", on: server), try Tenant("ada", on: server))
+        let value = String(repeating: "v", count: 10_000)
+        func fill(_ redis: RESPCaller) throws -> Int {
+            #expect(try redis.ask("MULTI") == "OK")
+            return try (0..<150).filter { _ in try redis.ask("SET", "k", value) == "QUEUED" }.count
+        }
+        let (first, second) = (try mallory.redis(server), try mallory.redis(server))
+        let share = try fill(first)
+        #expect((50...105).contains(share))
+        #expect(try fill(second) == 0)
+        #expect(try second.ask("SET", "k", value).contains("their share"))
+        #expect(try first.ask("DISCARD") == "OK")
+        #expect(try fill(first) == share)
+        #expect(try fill(try ada.redis(server)) >= share / 3)
+        #expect(try fill(try RESPCaller(server)) == 150)
+    }
 }

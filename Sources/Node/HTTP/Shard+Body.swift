@@ -1,4 +1,6 @@
 import Glibc
+import Identity
+import Keyspace
 import Machine
 import Synchronization
 import Wire
@@ -29,8 +31,10 @@ extension Shard {
                 return unsafe answer(line, Request(head: http.head, bytes: bytes, body: body))
             }
         }
-        guard Self.countedBytes(ofHead: headCount) == 0 || reserveBody(headCount) else {
-            return refuseBody(line)
+        var payer: Holder? = nil
+        if Self.countedBytes(ofHead: headCount) > 0 {
+            payer = unsafe holder(line, http.head, bytes)
+            guard reserveBody(headCount, for: payer) else { return refuseBody(line) }
         }
         if unsafe http.head.pointee.expectsContinue, bytes.count == headCount {
             var writer = writer(line)
@@ -67,7 +71,7 @@ extension Shard {
                 body: block == nil ? nil : headBytes + headCount, bodyCount: 0,
                 bodyCapacity: block == nil ? 0 : Int(remaining), receivedCount: 0,
                 discards: !takesBody, remaining: remaining,
-                receivedBefore: 0))
+                receivedBefore: 0, holder: payer))
         unsafe line.arriving = unsafe request
         line.phase = .body
     }
@@ -130,7 +134,15 @@ extension Shard {
             // The parser has checked the length against the limit, so it fits an Int.
             capacity = min(capacity, max(Int(length), needed))
         }
-        if !reserveBody(capacity - before) {
+        let headCount = unsafe Int(request.pointee.head.headByteCount)
+        if before == 0, Self.countedBytes(ofHead: headCount) == 0 {
+            let head = unsafe request.pointer(to: \.head).unsafelyUnwrapped
+            let bytes = unsafe UnsafeRawBufferPointer(
+                start: request.pointee.headBytes, count: headCount)
+            let payer = unsafe holder(line, head, bytes)
+            unsafe request.pointee.holder = payer
+        }
+        if unsafe !reserveBody(capacity - before, for: request.pointee.holder) {
             refuseBody(line)
             return false
         }
@@ -139,6 +151,24 @@ extension Shard {
         unsafe request.pointee.body = unsafe larger?.assumingMemoryBound(to: UInt8.self)
         unsafe request.pointee.bodyCapacity = capacity
         return true
+    }
+
+    private mutating func holder(
+        _ line: Line, _ head: UnsafePointer<HTTPRequestHead>, _ bytes: UnsafeRawBufferPointer
+    ) -> Holder? {
+        let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        let request = unsafe Request(head: head, bytes: bytes, body: none)
+        let authorization = unsafe request.field(.authorization)
+        let apiKey = unsafe request.field(.xAPIKey)
+        let caller = unsafe accounts.authenticator.caller(
+            authorization: authorization?.bytes, apiKey: apiKey?.bytes, nowS: turn.wallMs / 1000,
+            owners: store.owners)
+        if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }
+        var address = IPAddress(high: 0, low: 0)
+        if !caller.asker.isSignedIn {
+            address = client(of: request, from: PeerAddress.of(transport.fd(of: line)))
+        }
+        return Holder(caller.asker, at: address)
     }
 
     private mutating func refuseBody(_ line: Line) {
@@ -173,10 +203,10 @@ extension Shard {
         let head = Self.countedBytes(ofHead: unsafe Int(request.pointee.head.headByteCount))
         let arrived = unsafe request.move()
         if let block = arrived.block {
-            unsafe state.pointee.releaseBody(head)
+            unsafe state.pointee.releaseBody(head, of: arrived.holder)
             return releaseInputBlock(block)
         }
-        unsafe state.pointee.releaseBody(head + arrived.bodyCapacity)
+        unsafe state.pointee.releaseBody(head + arrived.bodyCapacity, of: arrived.holder)
         unsafe free(arrived.body)
         unsafe request.deallocate()
     }

@@ -149,6 +149,7 @@ enum PartStep: UInt8 {
     var arguments = RESPArguments()
     /// Set if there was no memory for the command. Its bytes are then only counted.
     var skipper: RESPSkipper? = nil
+    var holder: Holder? = nil
 
     init(capacity: Int) {
         self.capacity = capacity
@@ -204,7 +205,7 @@ enum PartStep: UInt8 {
     var selectsByName = 0
     static let selectsByNameMax = 1024
     /// Counts the queue as client memory if the client controls its length; nil: not counted.
-    private let held: HeldBytes?
+    let held: HeldBytes?
     /// The packed commands: the block that is being filled, and the earlier ones.
     private var words: [UInt64] = []
     private var fullBlocks: [[UInt64]] = []

@@ -15,7 +15,7 @@ extension Shard {
                 unsafe state.pointee.out.error("ERR MULTI calls can not be nested")
                 return true
             }
-            unsafe session.pointee.queue = CommandQueue(heldBy: HeldBytes(countedIn: self.state))
+            unsafe session.pointee.queue = CommandQueue(heldBy: heldForTransaction(line))
             unsafe state.pointee.out.ok()
         case .discard:
             guard unsafe session.pointee.queue != nil else {
@@ -80,13 +80,26 @@ extension Shard {
             isQueued = unsafe session.pointee.queue?.append(facts, context, words)
         }
         guard isQueued ?? false else {
-            callForRoom()
             unsafe session.pointee.queue?.isBroken = true
-            unsafe state.pointee.out.error(Self.outOfRoom)
+            refuseToHold(unsafe session.pointee.queue?.held)
             return true
         }
         unsafe state.pointee.out.simple("QUEUED")
         return true
+    }
+
+    private mutating func heldForTransaction(_ line: Line) -> HeldBytes {
+        let holder = holder(ofRedis: line)
+        return unsafe HeldBytes(countedIn: state, for: holder)
+    }
+
+    private mutating func refuseToHold(_ held: HeldBytes?) {
+        if held?.isOverShare == true {
+            return unsafe resp.pointee.out.error(
+                "OOM The open transactions of this user hold their share of --client-memory")
+        }
+        callForRoom()
+        unsafe resp.pointee.out.error(Self.outOfRoom)
     }
 
     // MARK: WATCH
@@ -100,9 +113,8 @@ extension Shard {
             return true
         }
         let context = unsafe session.pointee.context
-        guard unsafe mayWatch(session, words) else {
-            callForRoom()
-            unsafe state.pointee.out.error(Self.outOfRoom)
+        guard unsafe mayWatch(line, session, words) else {
+            refuseToHold(unsafe session.pointee.watchedBytes)
             return true
         }
         var isLocal = !hasLocks
@@ -134,14 +146,14 @@ extension Shard {
     /// Reserves client memory for more watched keys. False: client memory is full. A name that is
     /// too long for a key can never exist or change, so nothing is stored for it.
     private mutating func mayWatch(
-        _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
         var bytes = 0
         for place in 1..<words.count {
             let count = unsafe words[place].count
             if count <= Key.bytesMax { bytes += 2 * MemoryLayout<WatchedKey>.stride + 32 + count }
         }
-        let held = unsafe session.pointee.watchedBytes ?? HeldBytes(countedIn: state)
+        let held = unsafe session.pointee.watchedBytes ?? heldForTransaction(line)
         unsafe session.pointee.watchedBytes = held
         dropUnusedTexts(for: bytes)
         return held.grow(by: bytes)

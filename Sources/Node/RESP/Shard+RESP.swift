@@ -186,7 +186,8 @@ extension Shard {
         if arriving.count + count > arriving.capacity {
             let capacity = max(arriving.count + count, 2 * arriving.capacity)
             let more = capacity - arriving.capacity
-            guard reserveBody(more) else {
+            if arriving.capacity == Self.gatherFrom * 4 { arriving.holder = holder(ofRedis: line) }
+            guard reserveBody(more, for: arriving.holder) else {
                 unsafe refuseArriving(line, session, arriving)
                 return unsafe skipArriving(line, session, bytes, count)
             }
@@ -225,6 +226,12 @@ extension Shard {
             dropArrivingCommand(line)
             return count - left
         }
+    }
+
+    mutating func holder(ofRedis line: Line) -> Holder? {
+        guard let session = unsafe line.resp else { return nil }
+        let (asker, fd) = (unsafe session.pointee.context.asker, transport.fd(of: line))
+        return Holder(asker, at: PeerAddress.of(fd))
     }
 
     /// Refuses a command for lack of memory, and frees the bytes received so far.
@@ -274,7 +281,7 @@ extension Shard {
             let arriving = unsafe session.pointee.arriving
         else { return }
         let counted = arriving.capacity - Self.gatherFrom * 4
-        unsafe state.pointee.releaseBody(counted)
+        unsafe state.pointee.releaseBody(counted, of: arriving.holder)
         unsafe session.pointee.arriving = nil
     }
 

@@ -1,6 +1,7 @@
 import Identity
 
-/// Divides a limited resource among client addresses, each identified by its `network`.
+/// Divides a limited resource among client addresses, each identified by its `network`, or among
+/// users.
 ///
 /// An address may take only as much as stays free for the others. So a single address can take half
 /// of the resource, two can take a third each, and something is always left for the next.

@@ -27,6 +27,9 @@ import Synchronization
     /// The client memory that is used by request bodies which are still arriving.
     let bodyBytes = Atomic<Int>(0)
     let clientMemory: ClientMemory
+    /// Each `Holder`'s part of those bodies, and of the queues and watched keys of transactions.
+    let bodyShares: Guarded<FairShares>
+    let transactionShares: Guarded<FairShares>
     /// Whether the operator was warned of an untrusted proxy.
     let hasWarnedOfProxy = Atomic<Bool>(false)
     /// Whether the operator was warned that the kernel does not name the user of a client.
@@ -57,7 +60,7 @@ import Synchronization
     let facts: NodeFacts
 
     static func make(
-        shardCount: Int, socketsMax: Int, clientBytesMax: Int, facts: NodeFacts
+        shardCount: Int, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int, facts: NodeFacts
     ) throws(SystemError) -> UnsafeMutablePointer<NodeState> {
         let counts = UnsafeMutablePointer<Atomic<Int>>.allocate(capacity: shardCount)
         let flags = UnsafeMutablePointer<WakeFlag>.allocate(capacity: shardCount)
@@ -78,7 +81,7 @@ import Synchronization
             to: NodeState(
                 shardConnections: counts, shardCount: shardCount, mailboxes: boxes,
                 wakeFlags: flags, wakers: wakers, figures: figures, facts: facts,
-                socketsMax: socketsMax, clientBytesMax: clientBytesMax))
+                socketsMax: socketsMax, clientBytesMax: clientBytesMax, bodyBytesMax: bodyBytesMax))
         return unsafe place
     }
 
@@ -86,7 +89,7 @@ import Synchronization
         shardConnections: UnsafeMutablePointer<Atomic<Int>>, shardCount: Int,
         mailboxes: UnsafeMutablePointer<Mailbox>, wakeFlags: UnsafeMutablePointer<WakeFlag>,
         wakers: UnsafeMutablePointer<Waker>, figures: UnsafeMutablePointer<ShardFigures>,
-        facts: NodeFacts, socketsMax: Int, clientBytesMax: Int
+        facts: NodeFacts, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int
     ) {
         unsafe self.shardConnections = unsafe shardConnections
         self.shardCount = shardCount
@@ -96,6 +99,8 @@ import Synchronization
         unsafe self.figures = unsafe figures
         self.facts = facts
         clientMemory = ClientMemory(bytesMax: clientBytesMax)
+        bodyShares = Guarded(FairShares(countMax: min(bodyBytesMax, clientBytesMax)))
+        transactionShares = Guarded(FairShares(countMax: clientBytesMax / 2))
         sockets = ConnectionLimit(countMax: socketsMax)
         http2Streams = ConnectionLimit(
             countMax: min(clientBytesMax / ConnectionLimit.streamBytes, ConnectionLimit.streamsMax))

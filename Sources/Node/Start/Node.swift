@@ -53,6 +53,10 @@ public enum Node {
         var keyspace = try keyspaceSettings(
             configuration, shardCount: shardCount, seed: KeyspaceSeed.open(directory.path))
         if let cluster { keyspace.share(as: cluster.origin) }
+        if keyspace.memoryBytesMax > 0 {
+            // A cluster keeps more: a member that missed a dropped deletion brings its key back.
+            keyspace.tombstoneBytesMax = keyspace.memoryBytesMax / (cluster == nil ? 16 : 4)
+        }
         let choice = try chooseIO(configuration)
 
         let certificates: Certificates?
@@ -90,7 +94,8 @@ public enum Node {
         unsafe settings.nodeAddress = unsafe kept("\"\(scheme)://\(facts.address)\"")
         let state = unsafe try NodeState.make(
             shardCount: shardCount, socketsMax: connectionsMax,
-            clientBytesMax: clientBytes - settings.blockPoolBytes * shardCount, facts: facts)
+            clientBytesMax: clientBytes - settings.blockPoolBytes * shardCount,
+            bodyBytesMax: settings.bodyBudgetBytes, facts: facts)
         let health = unsafe healthBody(nodeID: directory.nodeID)
 
         log.info(

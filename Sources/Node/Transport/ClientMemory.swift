@@ -1,3 +1,4 @@
+import Machine
 import Synchronization
 
 /// The memory that the node holds for its clients, counted for all shards together: requests that
@@ -59,7 +60,8 @@ extension NodeState {
     /// Releases bytes that were counted in `ClientMemory`.
     func release(_ bytes: Int) { clientMemory.release(bytes) }
 
-    func releaseBody(_ bytes: Int) {
+    func releaseBody(_ bytes: Int, of holder: Holder?) {
+        if bytes > 0, let holder { bodyShares.withLock { $0.give(bytes, from: holder.number) } }
         bodyBytes.subtract(bytes, ordering: .relaxed)
         release(bytes)
     }

@@ -192,4 +192,6 @@ internal import Wire
     var remaining: UInt64
     /// `receivedCount` at the last check for slow clients.
     var receivedBefore: Int
+    /// Whose share of the body budget pays. It is looked up when the first bytes are counted.
+    var holder: Holder?
 }

@@ -150,8 +150,22 @@ extension Shard {
     }
 
     /// Counts memory for a request that is still arriving. Such requests also have a bound of their
-    /// own, so that they leave memory for replies.
-    mutating func reserveBody(_ bytes: Int) -> Bool {
+    /// own, so that they leave memory for replies, and each holder has a share of that.
+    mutating func reserveBody(_ bytes: Int, for holder: Holder?) -> Bool {
+        guard let holder else { return reserveBody(bytes) }
+        // A buffer grows by doubling. The longest value must fit even if the budget is small.
+        let oneBodyMax = 2 * (settings.valueBytesMax + 64 * 1024)
+        let shares = unsafe state.pointee.bodyShares
+        let isWithinShare = shares.withLock {
+            $0.take(bytes, for: holder.number, ignoresShare: $0.count + bytes <= oneBodyMax)
+        }
+        guard isWithinShare else { return false }
+        if reserveBody(bytes) { return true }
+        shares.withLock { $0.give(bytes, from: holder.number) }
+        return false
+    }
+
+    private mutating func reserveBody(_ bytes: Int) -> Bool {
         let bodies = unsafe state.pointee.bodyBytes.add(bytes, ordering: .relaxed).newValue
         let isWithinBound = bodies <= settings.bodyBudgetBytes
         if isWithinBound, reserveInput(bytes) { return true }

@@ -79,13 +79,28 @@ import Wire
 @safe final class HeldBytes {
     private(set) var count = 0
     private let state: UnsafeMutablePointer<NodeState>
+    /// For an open transaction: whose share of `transactionShares` pays.
+    private let holder: Holder?
+    /// Whether the last `grow` was refused for that share.
+    private(set) var isOverShare = false
 
-    init(countedIn state: UnsafeMutablePointer<NodeState>) { unsafe self.state = unsafe state }
+    init(countedIn state: UnsafeMutablePointer<NodeState>, for holder: Holder? = nil) {
+        unsafe self.state = unsafe state
+        self.holder = holder
+    }
 
-    /// Reserves more bytes. False: client memory is used up.
+    /// Reserves more bytes. False: client memory, or the holder's share, is used up.
     func grow(by bytes: Int, isNeeded: Bool = false) -> Bool {
+        if let holder {
+            let shares = unsafe state.pointee.transactionShares
+            isOverShare = !shares.withLock { $0.take(bytes, for: holder.number) }
+            if isOverShare { return false }
+        }
         if unsafe !state.pointee.reserve(bytes) {
-            guard isNeeded else { return false }
+            guard isNeeded else {
+                giveShare(bytes)
+                return false
+            }
             unsafe state.pointee.clientMemory.hold(bytes)
         }
         count += bytes
@@ -97,9 +112,16 @@ import Wire
         let freed = min(bytes, count)
         count -= freed
         unsafe state.pointee.release(freed)
+        giveShare(freed)
     }
 
-    deinit { if count > 0 { unsafe state.pointee.release(count) } }
+    private func giveShare(_ bytes: Int) {
+        guard let holder else { return }
+        let shares = unsafe state.pointee.transactionShares
+        shares.withLock { $0.give(bytes, from: holder.number) }
+    }
+
+    deinit { if count > 0 { shrink(by: count) } }
 }
 
 /// A part of a reply: a range of shared bytes.

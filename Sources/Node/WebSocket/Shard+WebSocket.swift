@@ -229,7 +229,12 @@ extension Shard {
         let needed = unsafe session.pointee.messageCount + payload.count
         if needed > before {
             let capacity = max(needed, 2 * before, WebSocketSession.messageBytesFirst)
-            if !reserveBody(capacity - before) {
+            if before == 0 {
+                let address = unsafe session.pointee.address
+                unsafe session.pointee.holder = Holder(
+                    session.pointee.credential.asker, at: address)
+            }
+            if unsafe !reserveBody(capacity - before, for: session.pointee.holder) {
                 unsafe fail(
                     line, session, .tryAgainLater, "Too much is arriving at the same time")
                 return false
@@ -249,7 +254,8 @@ extension Shard {
     }
 
     private mutating func dropMessage(_ session: UnsafeMutablePointer<WebSocketSession>) {
-        unsafe state.pointee.releaseBody(session.pointee.messageCapacity)
+        unsafe state.pointee.releaseBody(
+            session.pointee.messageCapacity, of: session.pointee.holder)
         unsafe free(session.pointee.message)
         unsafe session.pointee.message = nil
         unsafe session.pointee.messageCount = 0

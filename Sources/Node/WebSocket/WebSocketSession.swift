@@ -39,6 +39,7 @@ import Wire
     var message: UnsafeMutablePointer<UInt8>? = nil
     var messageCount = 0
     var messageCapacity = 0
+    var holder: Holder? = nil
     /// A page of keys that is being collected; the next operation waits for it.
     var listing: UnsafeMutablePointer<Listing>? = nil
 
