@@ -17,7 +17,7 @@
 #                wide       one write to 15,000
 #                flood      300 writes/s on one key with 5,000 listeners: more than can be sent
 #                memory     what an idle listener costs, in a control group of its own
-#                hold       19,000 listeners
+#                hold       19,000 listeners; it needs 20,500 open files, because listeners never take the last twentieth
 #                small      keys and broadcast inside 0.25 CPU and 512 MB
 #                stopped    writers while 1,000 listeners read nothing
 #   TARGETS    of: needletail nchan floor                                          (all)

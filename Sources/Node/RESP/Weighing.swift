@@ -123,14 +123,13 @@ extension Shard {
             added.add(weighing.grown[hash(place)] ?? ValueSize())
         }
         let addedUs = added.bytes > 0 ? facts.effort(words, on: added) : 0
+        let isSearch = facts.command == .lrem || facts.command == .linsert || facts.command == .lpos
         if !facts.isSliced, addedUs > Self.commandEffortUsMax {
             weighing.effortUs += addedUs + Weighing.effortUsMax
-        } else if target != nil || !facts.flags.contains(.write) || facts.command == .lrem
-            || facts.command == .linsert
-        {
+        } else if target != nil || isSearch || !facts.isSliced && !facts.flags.contains(.write) {
             weighing.effortUs += addedUs
         } else {
-            // Most writes touch a small part of a value.
+            // Ranges and most writes touch a small part of a value.
             weighing.doubtUs += addedUs
         }
         if let target {
