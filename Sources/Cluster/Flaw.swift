@@ -28,6 +28,16 @@ public enum Flaw: String, CaseIterable, Sendable {
     /// A subject is trimmed up to the messages that all members have applied, even if they have not
     /// synced them.
     case trimmedUnsynced = "trimmed-unsynced"
+    /// A node becomes the home without a majority.
+    case minorityDecides = "minority-decides"
+    /// A node becomes the home while the lease of a silent one still lasts.
+    case leaseIgnored = "lease-ignored"
+    /// A node becomes the home although it lacks changes of a silent member that another one has.
+    case absentChangesIgnored = "absent-changes-ignored"
+    /// The stamps of a new home may be lower than those of a silent former one.
+    case formerStampsIgnored = "former-stamps-ignored"
+    /// A receipt confirms a write although the others have gone on without it.
+    case overtakenIgnored = "overtaken-ignored"
 
     /// Whether the flaw concerns strong tables.
     public var isStrong: Bool {

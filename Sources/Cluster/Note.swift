@@ -1,15 +1,31 @@
 public import Keyspace
 
+/// What a member says about itself. The others do not wait for one that is sick.
+public enum Health: UInt8, Sendable {
+    case well
+    /// It is slow to apply the others' changes.
+    case behind
+    case diskFull, clock
+    /// It has left a request for the home unanswered.
+    case overdue
+
+    public var isSick: Bool { self != .well && self != .behind }
+}
+
 /// A short live message from one member to another. It may be lost, so the asking side repeats it.
 public enum Note: Equatable, Sendable {
     /// The sender wants to be the home.
-    case ask(ticket: UInt64)
-    /// The receiver may be the home once it has the members' chains up to these marks.
-    case grant(ticket: UInt64, marks: [Origin: Mark])
+    case ask(Ask)
+    case grant(Grant)
+    /// The sender wants the receiver's grant to last longer.
+    case renew(Ask)
+    case renewed(ticket: UInt64, askedMs: Int64)
+    /// Sent with each heartbeat.
+    case health(Health, ClusterClock.Reading)
     /// The sender wants an acknowledgement of its chain up to this mark.
     case check(Mark)
-    /// The sender has applied the receiver's chain up to this mark.
-    case receipt(Mark)
+    /// The sender has applied the receiver's chain up to this mark. For `bypass`, see `Promises`.
+    case receipt(Mark, bypass: UInt64)
     /// The sender is shutting down. Peers need not wait for it.
     case farewell
     /// Asks the receiver for a position in its chain that covers all its acknowledged writes.
@@ -35,23 +51,19 @@ public enum Note: Equatable, Sendable {
         packer.put(Batch.format)
         packer.put(sender)
         switch self {
-        case .ask(let ticket):
+        case .ask(let ask):
             packer.put(UInt8(1))
-            packer.put(ticket)
-        case .grant(let ticket, let marks):
+            packer.put(ask)
+        case .grant(let grant):
             packer.put(UInt8(2))
-            packer.put(ticket)
-            packer.put(UInt32(marks.count))
-            for (origin, mark) in marks {
-                packer.put(origin)
-                packer.put(mark)
-            }
+            packer.put(grant)
         case .check(let mark):
             packer.put(UInt8(3))
             packer.put(mark)
-        case .receipt(let mark):
+        case .receipt(let mark, let bypass):
             packer.put(UInt8(4))
             packer.put(mark)
+            packer.put(bypass)
         case .farewell: packer.put(UInt8(5))
         case .askEnd(let id):
             packer.put(UInt8(6))
@@ -89,6 +101,17 @@ public enum Note: Equatable, Sendable {
         case .hasVersions(let id):
             packer.put(UInt8(15))
             packer.put(id)
+        case .renew(let ask):
+            packer.put(UInt8(16))
+            packer.put(ask)
+        case .renewed(let ticket, let askedMs):
+            packer.put(UInt8(17))
+            packer.put(ticket)
+            packer.put(askedMs)
+        case .health(let health, let clocks):
+            packer.put(UInt8(18))
+            packer.put(health.rawValue)
+            for time in [clocks.systemMs, clocks.usedMs, clocks.stampMs] { packer.put(time) }
         }
         return packer.bytes
     }
@@ -100,17 +123,10 @@ public enum Note: Equatable, Sendable {
         let sender = from.take(Origin.self)
         let note: Note
         switch from.take(UInt8.self) {
-        case 1: note = .ask(ticket: from.take(UInt64.self))
-        case 2:
-            let ticket = from.take(UInt64.self)
-            var marks: [Origin: Mark] = [:]
-            for _ in 0..<from.takeCount(bytesMin: 13) {
-                let origin = from.take(Origin.self)
-                marks[origin] = from.takeMark()
-            }
-            note = .grant(ticket: ticket, marks: marks)
+        case 1: note = .ask(from.takeAsk())
+        case 2: note = .grant(from.takeGrant())
         case 3: note = .check(from.takeMark())
-        case 4: note = .receipt(from.takeMark())
+        case 4: note = .receipt(from.takeMark(), bypass: from.left > 0 ? from.take(UInt64.self) : 0)
         case 5: note = .farewell
         case 6: note = .askEnd(id: from.take(UInt64.self))
         case 7: note = .end(id: from.take(UInt64.self), from.takeMark())
@@ -126,8 +142,62 @@ public enum Note: Equatable, Sendable {
             note = .regroup(membership, after: from.takeStamp())
         case 14: note = .askVersions(id: from.take(UInt64.self), from.takeEntries())
         case 15: note = .hasVersions(id: from.take(UInt64.self))
+        case 16: note = .renew(from.takeAsk())
+        case 17: note = .renewed(ticket: from.take(UInt64.self), askedMs: from.take(Int64.self))
+        case 18:
+            note = .health(
+                Health(rawValue: from.take(UInt8.self)) ?? .behind,
+                .init(
+                    systemMs: from.take(Int64.self), usedMs: from.take(Int64.self),
+                    stampMs: from.take(Int64.self)))
         default: return nil
         }
         return from.isWhole ? (sender, note) : nil
+    }
+}
+
+extension Packer {
+    fileprivate mutating func put(_ ask: Ask) {
+        put(ask.ticket)
+        put(ask.without)
+        for time in [ask.sentMs, ask.leaseMs, ask.stampMs] { put(time) }
+    }
+
+    fileprivate mutating func put(_ grant: Grant) {
+        put(grant.ticket)
+        put(UInt32(grant.marks.count))
+        for (origin, mark) in grant.marks {
+            put(origin)
+            put(mark)
+        }
+        put(grant.askedMs)
+        put(grant.afterMs)
+        put(grant.bypass)
+    }
+}
+
+/// The notes of a version without leases end early.
+extension Unpacker {
+    fileprivate mutating func takeAsk() -> Ask {
+        var ask = Ask(ticket: take(UInt64.self))
+        guard left > 0 else { return ask }
+        ask.without = takeBytes()
+        ask.sentMs = take(Int64.self)
+        ask.leaseMs = take(Int64.self)
+        ask.stampMs = take(Int64.self)
+        return ask
+    }
+
+    fileprivate mutating func takeGrant() -> Grant {
+        var grant = Grant(ticket: take(UInt64.self), marks: [:])
+        for _ in 0..<takeCount(bytesMin: 13) {
+            let origin = take(Origin.self)
+            grant.marks[origin] = takeMark()
+        }
+        guard left > 0 else { return grant }
+        grant.askedMs = take(Int64.self)
+        grant.afterMs = take(Int64.self)
+        grant.bypass = take(UInt64.self)
+        return grant
     }
 }

@@ -42,6 +42,8 @@ public struct Replica: Sendable {
         var complete = Stamp(rawValue: 0)
         /// The epoch of this node that the member follows.
         var follows: UInt32 = 0
+        /// This node has read the member's chain in an earlier run.
+        var isOriginal = false
         /// The deadline for a reply from `E`.
         var readingUntilMs: Int64 = 0
         var hasGap = false
@@ -238,6 +240,7 @@ public struct Replica: Sendable {
             // An origin that is no longer a member was removed while this node was down, or just
             // before.
             self.members[member, default: Member()].cursor = cursor
+            self.members[member]?.isOriginal = true
             if !members.contains(member) { self.members[member]?.leave() }
         }
         if flaw != .stampsReused { clock.restore(newestClaim) }
@@ -272,7 +275,7 @@ public struct Replica: Sendable {
         relay = relay == .running || relay == .again ? .again : .wanted
     }
 
-    private var isRelaying: Bool {
+    public var isRelaying: Bool {
         switch relay {
         case .none, .sent: false
         case .wanted, .running, .again: true
@@ -325,6 +328,11 @@ public struct Replica: Sendable {
     public var isSettled: Bool {
         isFenced && !isRepeating
             && members.values.allSatisfy { $0.isLeaving || $0.follows == epoch }
+    }
+
+    /// The members from before this start that may hold changes which this node lost in a crash.
+    public var owing: Set<Origin> {
+        Set(members.filter { $1.isOriginal && $1.follows != epoch }.keys)
     }
 
     // MARK: Time

@@ -1,0 +1,58 @@
+import Keyspace
+
+/// The time of day that a member uses for stamps and for expiry.
+///
+/// It follows the system's clock, but not its steps: one wrong hour would expire keys and stay in
+/// the stamps. A step is taken only when most other members' clocks agree with it.
+public struct ClusterClock: Sendable {
+    /// A member's clocks at one moment, in milliseconds since 1970.
+    public struct Reading: Equatable, Sendable {
+        public var systemMs: Int64
+        public var usedMs: Int64
+        /// The time in its stamps, which never goes back.
+        public var stampMs: Int64
+
+        public init(systemMs: Int64, usedMs: Int64, stampMs: Int64) {
+            self.systemMs = systemMs
+            self.usedMs = usedMs
+            self.stampMs = stampMs
+        }
+    }
+
+    public static let stepMsMin: Int64 = 1000
+
+    /// The time in use, less the monotonic time.
+    public private(set) var offsetMs: Int64
+    /// Most members that this node hears have another time, by more than a minute.
+    public private(set) var isFar = false
+    private var readings: [Origin: (reading: Reading, atMs: Int64)] = [:]
+
+    public init(systemMs: Int64, at now: Int64) { offsetMs = systemMs - now }
+
+    /// The time to use: the system's, unless it has stepped away from the expected time.
+    @inlinable public static func time(systemMs: Int64, expectedMs: Int64) -> Int64 {
+        abs(systemMs - expectedMs) <= stepMsMin ? systemMs : expectedMs
+    }
+
+    public mutating func note(_ reading: Reading, of origin: Origin, at now: Int64) {
+        readings[origin] = (reading, now)
+    }
+
+    /// Returns the time to use. Readings older than `silenceMs` no longer count.
+    public mutating func tick(
+        systemMs: Int64, stampMs: Int64, at now: Int64, silenceMs: Int64
+    ) -> Int64 {
+        let fresh = readings.values.filter { now - $0.atMs <= silenceMs }
+        func most(_ holds: (Reading, _ ageMs: Int64) -> Bool) -> Bool {
+            2 * fresh.count { holds($0.reading, now - $0.atMs) } > fresh.count
+        }
+        var usedMs = Self.time(systemMs: systemMs, expectedMs: now + offsetMs)
+        if most({ abs($0.systemMs + $1 - systemMs) < abs($0.systemMs + $1 - usedMs) }) {
+            usedMs = systemMs
+        }
+        offsetMs = usedMs - now
+        let farMs = HybridClock.driftMaxMs
+        isFar = most { abs($0.usedMs + $1 - systemMs) > farMs || stampMs - $0.stampMs - $1 > farMs }
+        return usedMs
+    }
+}
