@@ -51,6 +51,8 @@ public struct Configuration: Sendable {
     public var engine: String?
     public var isEngineOnCommandLine = false
     public var consistency = ConsistencyChoice.eventual
+    /// Whether a member without a majority still takes writes that read first.
+    public var minorityWrites = false
     public var memberHeartbeatMs = 0
     public var enginePort: Int?
     public var silenceMaxMs = 0

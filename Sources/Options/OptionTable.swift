@@ -168,6 +168,10 @@ extension Option {
         Option(
             "consistency", .cluster, .choice { $0.consistency = $1 }, default: .value("eventual"),
             doc: "For private spaces, and for tables without a setting of their own."),
+        Option(
+            "minority-writes", .cluster, .toggle { $0.minorityWrites = $1 }, default: .none,
+            doc: "A node without a majority still takes writes that read first, such as INCR and "
+                + "LPOP. They can erase what the majority wrote meanwhile." + sharedNote),
     ]
 
     private static let sharedNote = " CONFIG SET changes it for the whole cluster."

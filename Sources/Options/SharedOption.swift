@@ -9,6 +9,7 @@ public enum SharedOption: String, Sendable, CaseIterable {
     case tokenKeys = "token-keys"
     case tokenIssuer = "token-issuer"
     case tokenAudience = "token-audience"
+    case minorityWrites = "minority-writes"
 
     /// The values that `CONFIG SET` takes; empty if the option cannot change while a node runs.
     public var choices: [String] {
@@ -17,6 +18,7 @@ public enum SharedOption: String, Sendable, CaseIterable {
         case .tableWrite: WriteChoice.allCases.map(\.rawValue)
         case .signup: SignupChoice.allCases.map(\.rawValue)
         case .scripts: ScriptsChoice.allCases.map(\.rawValue)
+        case .minorityWrites: ["yes", "no"]
         case .consistency, .tokenKeys, .tokenIssuer, .tokenAudience: []
         }
     }
@@ -43,6 +45,7 @@ extension Configuration {
         case .tokenKeys: tokenKeys
         case .tokenIssuer: tokenIssuer
         case .tokenAudience: tokenAudience
+        case .minorityWrites: minorityWrites ? "yes" : "no"
         }
     }
 
@@ -89,6 +92,9 @@ extension Configuration {
 
     /// Returns false if the value is invalid for the option.
     public mutating func set(_ option: SharedOption, to value: String) -> Bool {
-        Option.table.first { $0.name == option.rawValue }?.meaning.read(value, &self) ?? false
+        guard let meaning = Option.table.first(where: { $0.name == option.rawValue })?.meaning
+        else { return false }
+        let text = meaning.takesValue ? value : ["yes": "1", "no": "0"][value]
+        return text.map { meaning.read($0, &self) } ?? false
     }
 }
