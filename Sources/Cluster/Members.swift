@@ -13,8 +13,9 @@ public struct Members: Sendable {
         self.silenceMaxMs = silenceMaxMs
     }
 
-    public mutating func add(_ origin: Origin, at now: Int64) {
-        if origin != me { lastReceivedMs[origin] = now }
+    /// `now` is nil for a member that counts as dead until it is heard.
+    public mutating func add(_ origin: Origin, at now: Int64?) {
+        if origin != me { lastReceivedMs[origin] = now ?? .min / 2 }
     }
 
     public mutating func remove(_ origin: Origin) { lastReceivedMs[origin] = nil }

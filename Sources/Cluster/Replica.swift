@@ -452,6 +452,12 @@ public struct Replica: Sendable {
             stored: none, storedSequence: 0, isEnd: true)
     }
 
+    /// The highest stamp that this node has merged, or may have given before its start.
+    public var newestStamp: Stamp { clock.last }
+
+    /// Notes that the host's clock has advanced to this stamp.
+    public mutating func observe(_ stamp: Stamp) { clock.restore(stamp) }
+
     /// The highest claim of any member. A new node's writes must come after it, because the others
     /// may count themselves complete up to there.
     public var newestClaim: Stamp {

@@ -142,6 +142,7 @@ struct ClusterDoor {
             engineAddress: me?.engineAddress ?? Self.text(host, enginePort),
             engine: engine, signingKey: signingKey,
             rules: { [engineRule] in [engineRule] + options.current.sharedRules },
+            takesMinorityWrites: { options.current.minorityWrites },
             silenceMaxMs: Int64(configuration.silenceMaxMs),
             heartbeatMs: Int64(configuration.memberHeartbeatMs))
         exchange.allow { [log, keys] in

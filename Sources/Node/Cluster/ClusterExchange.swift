@@ -33,8 +33,15 @@ import Synchronization
         case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
         /// The shard answers with `passed` or `failed`.
         case barrier(Barrier, number: UInt64)
-        /// This node is the home until the next barrier `closed`.
-        case home(hasMajority: Bool)
+        /// This node is the home until the next barrier `closed`. Its stamps come after this one.
+        case home(hasMajority: Bool, after: Stamp)
+        /// Why writes are held up; nil: they are not. It overtakes the other parcels.
+        case block(WriteBlock?)
+        /// See `Home.Output.overtaken`.
+        case overtaken
+        /// A member was last heard at this time of day, or is heard again.
+        case silent(Origin, sinceMs: Int64)
+        case returned(Origin, atMs: Int64)
         case receipts(number: UInt64, Receipts)
         case inquired(number: UInt64, Int?)
         case countSubscribers(table: [UInt8], key: [UInt8], id: UInt64, asker: Origin)
@@ -61,6 +68,7 @@ import Synchronization
         case passed(number: UInt64)
         case failed(number: UInt64)
         case wantHome(anew: Bool)
+        case disk(shard: Int, isFull: Bool)
         case wantReceipts(ReceiptWait)
         case inquire(Inquiry)
         case sendNote(Note, to: Origin)
@@ -85,6 +93,10 @@ import Synchronization
     /// The end of the lease under which the shards may run read-modify-write commands (see `Home`),
     /// by the monotonic clock.
     let homeUntilMs = Atomic<UInt64>(0)
+    /// `ClusterClock.offsetMs`.
+    let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
+    /// This node's writes that lost to those of a member which was out of reach.
+    let lostWrites = Atomic<UInt64>(0)
     /// The highest stamp of this node's own writes.
     let newestStamp = Atomic<UInt64>(0)
     /// The stamp of the strong log after this node's last proposal.
@@ -244,6 +256,12 @@ struct ClusterView: Sendable {
     var isCaughtUp = false
     /// The reason why the node has not caught up yet.
     var waitsFor: StaticString = ""
+    /// Why the node should get no clients, whether it has caught up or not.
+    var trouble: StaticString?
+    var isClockFar = false
+    /// How many members report that they are not well.
+    var behindCount = 0
+    var lostWrites: UInt64 = 0
     var hasEngine = false
     var engine = EngineWatch()
     /// How many local changes the engine has not stored yet.

@@ -117,7 +117,7 @@ extension ClusterThread {
 
     func receiveRequest(_ payload: [UInt8], _ inbox: String) {
         var from = Unpacker(payload)
-        guard replica != nil, from.take(UInt8.self) == Batch.format else { return }
+        guard replica != nil, !clock.isFar, from.take(UInt8.self) == Batch.format else { return }
         let kind = from.take(UInt8.self)
         let number = from.take(UInt64.self)
         if kind == Kind.begin {

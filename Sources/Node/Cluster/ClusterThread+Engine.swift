@@ -67,8 +67,9 @@ extension ClusterThread {
             batch.origin != ledger.next.origin
         else { return }
         noteAlive(batch.origin)
-        heard[batch.origin] = (nowMs, batch.complete)
-        if !isCrowded { replica!.receiveLive(batch, &ledger) }
+        heard[batch.origin] = (wallMs, batch.complete)
+        unread.remove(batch.origin)
+        if !isCrowded, !isFarAhead(batch) { replica!.receiveLive(batch, &ledger) }
     }
 
     private func appended(_ what: Asked?, _ result: Appended) {
@@ -93,8 +94,20 @@ extension ClusterThread {
         case .chain(let origin):
             // The messages stay in the engine until the shards have room.
             if isCrowded { return }
-            let batches = messages.compactMap { message in
+            var batches = messages.compactMap { message in
                 Batch(packed: message.payload).map { (sequence: message.sequence, batch: $0) }
+            }
+            if isWhole { unread.remove(origin) }
+            if ledger.next.membership[origin] == nil {
+                // Nobody waits for the time of a removed member's wrong clock.
+                let referenceMs = stampMs
+                for place in batches.indices {
+                    batches[place].batch.entries.removeAll { isFarAhead($0.stamp, of: referenceMs) }
+                }
+            } else if origin != ledger.next.origin,
+                let end = batches.firstIndex(where: { isFarAhead($0.batch) })
+            {
+                return replica!.read(Array(batches[..<end]), of: origin, at: nowMs, &ledger)
             }
             replica!.read(batches, of: origin, at: nowMs, &ledger)
             if !isWhole, let last = messages.last { readChain(of: origin, after: last.sequence) }

@@ -1,5 +1,6 @@
 import Cluster
 import Engine
+import Keyspace
 import Machine
 import Synchronization
 
@@ -47,6 +48,14 @@ extension ClusterThread {
 
     var hasMajority: Bool { 2 * (living.count + 1) > others.count + 1 }
 
+    /// Whether the home needs a majority. With two members it would stop when either one does.
+    var needsMajority: Bool { others.count >= 2 && !takesMinorityWrites }
+
+    private var healthy: Set<Origin> { living.filter { health.others[$0]?.isSick != true } }
+
+    /// The members that are worth waiting for.
+    var responsive: Set<Origin> { healthy.subtracting(home.passedOver.keys) }
+
     /// Whether this node has acknowledged writes that its chain may lack. After a restart, only a
     /// majority lets it add them. A minority must keep working, so it does not wait for that.
     private var hasUnchainedWrites: Bool {
@@ -58,11 +67,16 @@ extension ClusterThread {
     private var leaseMs: UInt64 { UInt64(max(250, settings.silenceMaxMs / 2)) }
 
     /// Called at the beginning of a turn.
-    func renewLease() {
+    func noticeStall() {
         let before = turnMs
-        turnMs = Clock.monotonicMs()
-        if turnMs - before >= leaseMs { beginDoubt() }
-        if home.isHere { exchange.homeUntilMs.store(turnMs + leaseMs, ordering: .releasing) }
+        turnMs = UInt64(nowMs)
+        if turnMs >= before + leaseMs { beginDoubt() }
+    }
+
+    private func lendHome() {
+        guard home.isHere else { return }
+        let endMs = min(turnMs + leaseMs, UInt64(max(0, home.leaseEndMs)))
+        exchange.homeUntilMs.store(endMs, ordering: .releasing)
     }
 
     // MARK: Notes
@@ -75,15 +89,20 @@ extension ClusterThread {
         guard let (sender, note) = Note.unpack(payload), ledger.next.membership[sender] != nil
         else { return }
         noteAlive(sender)
+        if let answer = home.receive(note, from: sender, at: nowMs) { send(answer, to: sender) }
         switch note {
-        case .ask(let ticket): home.asked(by: sender, ticket: ticket)
-        case .grant(let ticket, let marks): home.granted(by: sender, ticket: ticket, marks: marks)
+        case .ask, .grant, .renew, .renewed: break
+        case .health(let reported, let clocks):
+            clock.note(clocks, of: sender, at: nowMs)
+            self.note(reported, of: sender)
         case .check(let wanted):
             guard let mark = replica?.marks[sender], mark >= wanted else { return }
-            setBarrier(.merged) { $0.send(.receipt(mark), to: sender) }
-        case .receipt(let mark): receipts[sender] = max(mark, receipts[sender] ?? mark)
+            setBarrier(.merged) {
+                $0.send($0.home.receipt(mark, for: sender, at: $0.nowMs), to: sender)
+            }
+        case .receipt(let mark, _): receipts[sender] = max(mark, receipts[sender] ?? mark)
         case .farewell:
-            members.add(sender, at: 0)
+            members.add(sender, at: nil)
             strong.group.expectHandover(at: nowMs)
         case .resend(let mark): carryOut(replica?.resend(after: mark) ?? [])
         case .claimTurn(let since): strong.turns.claimed(by: sender, since: since, at: nowMs)
@@ -119,32 +138,65 @@ extension ClusterThread {
 
     // MARK: The home
 
-    /// A node that was removed from its cluster is its own home, and has no majority.
     func tendHome() {
-        let living = living
-        var outlook = Home.Outlook(
-            living: replica == nil ? [] : living, marks: replica?.marks ?? [:],
-            isCaughtUp: replica?.isCaughtUp(with: living) ?? true)
-        outlook.hasUnchainedWrites = hasUnchainedWrites
-        for output in home.tick(at: nowMs, outlook) {
-            switch output {
-            case .send(let note, let origin): send(note, to: origin)
-            case .arrive(let hasMajority):
-                setBarrier(.merged) { $0.openHome(hasMajority: hasMajority && $0.replica != nil) }
-            case .leave: setBarrier(.closed) { $0.setBarrier(.drained) { $0.home.left() } }
-            case .passedOver(let origin):
-                log.warn(
-                    "member passed over", ("addr", ledger.next.membership[origin]?.address ?? ""),
-                    ("hint", "it does not hand over its changes: concurrent updates may be lost"))
+        let trouble: WriteBlock? =
+            standing ?? (clock.isFar ? .clock : health.fullShards.isEmpty ? nil : .diskFull)
+        if let replica {
+            for output in home.tick(at: nowMs, outlook(replica, isSick: trouble != nil)) {
+                carryOut(output)
             }
+            lendHome()
+        }
+        let block = trouble ?? home.block
+        guard block != health.block else { return }
+        health.block = block
+        exchange.sendAll(.block(block))
+        viewDueMs = 0
+    }
+
+    private func outlook(_ replica: Replica, isSick: Bool) -> Home.Outlook {
+        let healthy = healthy
+        var outlook = Home.Outlook(
+            living: healthy, marks: replica.marks, isCaughtUp: replica.isCaughtUp(with: healthy))
+        outlook.hasUnchainedWrites = hasUnchainedWrites
+        outlook.isSick = isSick
+        outlook.stampMs = stampMs
+        guard needsMajority else { return outlook }
+        outlook.needsMajority = true
+        outlook.isCaughtUp = outlook.isCaughtUp && unread.isEmpty
+        // A relay brings back the writes that this node confirmed, and their origin lost in a crash.
+        outlook.hasUnchainedWrites = outlook.hasUnchainedWrites || replica.isRelaying
+        outlook.owing = replica.owing
+        return outlook
+    }
+
+    private func carryOut(_ output: Home.Output) {
+        switch output {
+        case .send(let note, let origin): send(note, to: origin)
+        case .arrive(let hasMajority, let afterMs):
+            unread = []
+            let stamp = Stamp(
+                milliseconds: min(afterMs, stampMs + HybridClock.driftMaxMs), counter: 0, origin: 0)
+            setBarrier(.merged) { $0.openHome(hasMajority: hasMajority, after: stamp) }
+        case .leave: setBarrier(.closed) { $0.setBarrier(.drained) { $0.home.left() } }
+        case .fetch(let origin): askCopy(of: origin)
+        case .overtaken: exchange.sendAll(.overtaken)
+        case .passedOver(let origin):
+            log.warn(
+                "member passed over", ("addr", ledger.next.membership[origin]?.address ?? ""),
+                (
+                    "hint",
+                    "it does not hand over its changes: those that WAIT did not confirm may be lost"
+                ))
         }
     }
 
-    private func openHome(hasMajority: Bool) {
+    private func openHome(hasMajority: Bool, after stamp: Stamp) {
         guard home.arrived() else { return }
         arrivalCount += 1
-        exchange.homeUntilMs.store(turnMs + leaseMs, ordering: .releasing)
-        exchange.sendAll(.home(hasMajority: hasMajority))
+        replica?.observe(stamp)
+        lendHome()
+        exchange.sendAll(.home(hasMajority: hasMajority, after: stamp))
     }
 
     // MARK: Receipts
@@ -159,7 +211,7 @@ extension ClusterThread {
 
     func tendReceipts() {
         guard !receiptWaits.isEmpty else { return }
-        let (others, living) = (others, living)
+        let (others, living) = (others, responsive)
         var wanted: [Origin: Mark] = [:]
         for place in receiptWaits.indices where !hasUnchainedWrites {
             receiptWaits[place].mark = receiptWaits[place].mark ?? replica?.end

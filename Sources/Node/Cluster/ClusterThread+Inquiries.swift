@@ -65,8 +65,8 @@ extension ClusterThread {
                 question = .askVersions(id: id, versions)
                 silent = others.filter { inquiry.counts[$0] == nil }
                 isLate =
-                    abs(nowMs - inquiry.beganMs) >= Inquiry.versionsTimeoutMs
-                    || !living.isSuperset(of: silent)
+                    nowMs - inquiry.beganMs >= Inquiry.versionsTimeoutMs
+                    || !responsive.isSuperset(of: silent)
                 result = silent.isEmpty ? 0 : nil
             }
             if result != nil || isLate {

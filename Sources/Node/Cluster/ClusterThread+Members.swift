@@ -315,19 +315,20 @@ extension ClusterThread {
             let isAlive = members.isAlive(member.origin, at: nowMs)
             if !isMe, isAlive != alive.contains(member.origin) {
                 if isAlive { alive.insert(member.origin) } else { alive.remove(member.origin) }
-                log.info("member", ("addr", member.address), ("status", isAlive ? "alive" : "dead"))
+                noteChange(of: member, isAlive: isAlive)
             }
             let last = heard[member.origin]
             view.nodes.append(
                 ClusterView.Node(
                     origin: member.origin, isMe: isMe, address: member.address,
                     nodeID: member.nodeID, isAlive: isAlive,
-                    lastHeardMs: isMe ? nowMs : last?.atMs ?? 0,
+                    lastHeardMs: isMe ? wallMs : last?.atMs ?? 0,
                     isLeader: !leader.isEmpty && member.engineName == leader,
                     lagMs: isMe
                         ? 0
                         : last.map {
-                            $0.complete.rawValue == 0 ? 0 : max(0, nowMs - $0.complete.milliseconds)
+                            $0.complete.rawValue == 0
+                                ? 0 : max(0, wallMs - $0.complete.milliseconds)
                         } ?? 0))
         }
         // Wait for a message from every member. After a timeout, silent members count as dead.
@@ -335,7 +336,15 @@ extension ClusterThread {
         let hasHeardAll =
             alive.count + 1 >= ledger.next.membership.members.count
             || nowMs >= min(doubtUntilMs, startedMs + 2 * Self.doubtMs)
-        if catchUp == .receiving, !isClosed, replica.isCaughtUp(with: alive), hasHeardAll {
+        if hasHeardAll, !hasCalledAbsent {
+            hasCalledAbsent = true
+            warnOfAbsentMembers()
+        }
+        warnOfLosses()
+        let isMinority = needsMajority && 2 * (alive.count + 1) < view.nodes.count
+        if catchUp == .receiving, !isClosed, replica.isCaughtUp(with: alive), hasHeardAll,
+            !isMinority
+        {
             catchUp = .merging
             setBarrier(.merged) { ($0.catchUp, $0.viewDueMs) = (.done, 0) }
         }
@@ -347,6 +356,13 @@ extension ClusterThread {
         } else {
             view.waitsFor = "its engine's copy of the log"
         }
+        if hasHeardAll, isMinority {
+            view.trouble = "The node hears fewer than half of the members"
+        }
+        if let block = health.block, block.refusesAll { view.trouble = block.sentence }
+        view.isClockFar = clock.isFar
+        view.behindCount = (health.others.values + [health.own]).count { $0 != .well }
+        view.lostWrites = exchange.lostWrites.load(ordering: .relaxed)
         view.hasEngine = isConnected
         view.engine = watch
         view.unstored = replica.outbox.count

@@ -25,7 +25,7 @@ extension ClusterThread {
 
     func regroup(without gone: [Origin]) {
         var membership = ledger.next.membership
-        for origin in gone { membership.remove(origin, at: nowMs) }
+        for origin in gone { membership.remove(origin, at: wallMs) }
         regroup(as: membership, after: ledger.next.agreedStamp)
     }
 
@@ -70,7 +70,7 @@ extension ClusterThread {
         (walks, asked, copying) = ([:], [:], nil)
         (removals, providedFor, leader) = ([], 0, "")
         alive.formIntersection(membership.origins)
-        nowMs = Int64(Clock.wallMs())
+        readClocks()
         startedMs = nowMs
         log.warn("members removed by force", ("left", membership.members.count))
         enter()

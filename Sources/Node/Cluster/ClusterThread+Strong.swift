@@ -58,7 +58,7 @@ extension ClusterThread {
         guard replica?.isNew == false, isConnected else { return }
         // The members wait for different times, so that usually one of them appends.
         let rank = ledger.next.membership.members.firstIndex { $0.origin == ledger.next.origin }
-        let isIdle = abs(nowMs - strong.lastMessageMs) >= Self.idleMs + 200 * Int64(rank ?? 0)
+        let isIdle = nowMs - strong.lastMessageMs >= Self.idleMs + 200 * Int64(rank ?? 0)
         if strong.waitingSince == nil, isIdle || !strong.wanting.isEmpty {
             strong.waitingSince = ledger.sequence
             strong.group.submit((), ticket: 0)
@@ -95,14 +95,14 @@ extension ClusterThread {
         var clock = HybridClock(
             origin: ledger.next.origin,
             last: entries.reduce(ledger.next.agreedStamp) { max($0, $1.stamp) })
-        entries.append(Entry(key: [], value: [], stamp: clock.next(at: nowMs)))
+        entries.append(Entry(key: [], value: [], stamp: clock.next(at: wallMs)))
         return .init(entries: entries, answers: [shards])
     }
 
     private func beginRound() {
         // Without a majority, start no round. Clients can then get a definite error: nothing was
         // changed.
-        guard let since = strong.waitingSince, hasMajority,
+        guard let since = strong.waitingSince, hasMajority, !clock.isFar,
             regrouping == nil, !ledger.next.isRegrouping,
             strong.round.map({ $0.drafts.count == exchange.shardCount }) ?? true
         else { return }

@@ -18,6 +18,8 @@ struct ClusterSettings: Sendable {
     var signingKey: [UInt8]
     /// The options that a joining node adopts.
     var rules: @Sendable () -> [String]
+    /// `--minority-writes`, which CONFIG SET can change.
+    var takesMinorityWrites: @Sendable () -> Bool
     /// A member that is silent for this long is considered dead.
     var silenceMaxMs: Int64 = 1500
     var heartbeatMs: Int64
@@ -56,7 +58,14 @@ final class ClusterThread {
     }
     var asked: [UInt64: Asked] = [:]
     var lastTicket: UInt64 = 0
+    /// The monotonic time of this turn, for all timers.
     var nowMs: Int64 = 0
+    /// The time of day, for stamps and for what other nodes read.
+    var wallMs: Int64 = 0
+    var clock = ClusterClock(systemMs: 0, at: 0)
+    /// Why this node may not act as a member: it is starting, is an unconfirmed copy, or was removed.
+    var standing: WriteBlock?
+    var health = MemberHealth()
 
     // A sync of all shards that is in progress.
     struct Syncing {
@@ -97,7 +106,10 @@ final class ClusterThread {
     var inbox = ""
 
     // The state of the home protocol and of acknowledgements.
-    var home = Home(0)
+    var home = Home(0, silenceMs: 0, firstTicket: 0, at: 0)
+    var takesMinorityWrites = false
+    /// The members whose last changes this node has not seen since its start.
+    var unread: Set<Origin> = []
     var arrivalCount: UInt64 = 0
     /// When this turn began, by the monotonic clock.
     var turnMs = Clock.monotonicMs()
@@ -131,6 +143,7 @@ final class ClusterThread {
     let survey = EngineSurvey()
     private var tidyDueMs: Int64 = 0
     var alive: Set<Origin> = []
+    var hasCalledAbsent = false
     var heard: [Origin: (atMs: Int64, complete: Stamp)] = [:]
     var startedMs: Int64 = 0
     var sentCount: UInt64 = 0
@@ -160,8 +173,10 @@ final class ClusterThread {
 
     /// Serves until `stop`.
     func run() {
-        nowMs = Int64(Clock.wallMs())
+        readClocks()
         startedMs = nowMs
+        takesMinorityWrites = settings.takesMinorityWrites()
+        health.block = .starting
         if ledger.next.origin > 0 { begin() }
         while !hasEnded {
             var events: [EngineEvent] = []
@@ -173,8 +188,8 @@ final class ClusterThread {
                     fd: exchange.waker.descriptor, events: Int16(POLLIN), revents: 0)
                 _ = unsafe poll(&descriptor, 1, ledger.next.origin > 0 ? 100 : 1000)
             }
-            nowMs = Int64(Clock.wallMs())
-            renewLease()
+            readClocks()
+            noticeStall()
             for parcel in exchange.takeForThread() { take(parcel) }
             for event in events { take(event) }
             turn()
@@ -204,7 +219,9 @@ final class ClusterThread {
     /// Starts taking part in the cluster recorded in the ledger.
     func begin() {
         let file = ledger.next
-        home = Home(file.origin)
+        home = Home(
+            file.origin, silenceMs: settings.silenceMaxMs,
+            firstTicket: UInt64(max(0, wallMs)) << 10, at: nowMs)
         isClosed = file.isNew
         if file.isNew { awaitsReplicasUntilMs = nowMs + Self.replicasPatienceMs }
         enter()
@@ -216,7 +233,8 @@ final class ClusterThread {
         beginEpoch()
         beginStrong()
         members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)
-        for origin in file.membership.origins { members.add(origin, at: 0) }
+        for origin in file.membership.origins { members.add(origin, at: nil) }
+        unread = Set(others)
         beginDoubt()
         exchange.sendAll(.share(origin: file.origin, after: file.reserved, isNew: isClosed))
         startEngine()
@@ -341,6 +359,7 @@ final class ClusterThread {
             if syncing == nil, nowMs >= nextSyncMs { beginSync() }
             provideStreams()
         }
+        sendHealth()
         tendHome()
         tendReceipts()
         tendInquiries()
@@ -365,6 +384,7 @@ final class ClusterThread {
         }
         if nowMs >= viewDueMs {
             viewDueMs = nowMs + 100
+            takesMinorityWrites = settings.takesMinorityWrites()
             checkReplicas()
             publishView()
         }
@@ -412,6 +432,8 @@ final class ClusterThread {
         case .passed(let number): passed(number)
         case .failed(let number): barriers[number] = nil
         case .wantHome(let anew): home.want(anew: anew, at: nowMs)
+        case .disk(let shard, isFull: true): health.fullShards.insert(shard)
+        case .disk(let shard, isFull: false): health.fullShards.remove(shard)
         case .wantReceipts(let wait): begin(wait)
         case .inquire(let inquiry): begin(inquiry)
         case .sendNote(let note, let origin): send(note, to: origin)
@@ -464,7 +486,7 @@ final class ClusterThread {
         var file = ledger.next
         file.last = replica.end
         syncing = Syncing(
-            number: lastSync, point: replica.beginSync(at: nowMs), file: file,
+            number: lastSync, point: replica.beginSync(at: wallMs), file: file,
             left: exchange.shardCount, opens: isClosed && !replica.isNew)
         exchange.sendAll(.sync(number: lastSync))
     }

@@ -72,6 +72,11 @@ import Keyspace
         sentCount + UInt64(unsafeChanges.reduce(changes.count) { $0 + $1.entries.count })
     }
     var gate = HomeGate()
+    var isDiskFull = false
+    /// The time of day for which each member was last out of reach.
+    var absences: [Origin: ClosedRange<Int64>] = [:]
+    /// When each table was last flushed here, until all members have passed that stamp.
+    var flushes: [TableNumber: Stamp] = [:]
 
     /// Strong requests, oldest first. The last draft covers a prefix of this list.
     var requests: [StrongRequest] = []
@@ -93,7 +98,10 @@ import Keyspace
     var walks: [UInt64: Walk] = [:]
     var accounts: [[UInt8]] = []
 
-    init(_ exchange: ClusterExchange) { self.exchange = exchange }
+    init(_ exchange: ClusterExchange) {
+        self.exchange = exchange
+        if exchange.startsAs > 0 { gate.block = .starting }
+    }
 
     var isBacklogged: Bool { unsafeBytes > Self.unsafeBytesMax }
     var isSendingWhole: Bool { transfers.contains { $0.step == .sendWhole } }

@@ -23,10 +23,24 @@ extension Shard {
         }
     }
 
+    @inline(never)
+    mutating func useClusterClock() {
+        let offsetMs = store.peers.exchange.clockOffsetMs.load(ordering: .relaxed)
+        turn.wallMs = ClusterClock.time(
+            systemMs: turn.wallMs, expectedMs: Int64(turn.nowMs) + offsetMs)
+    }
+
     mutating func tendCluster() {
         if !store.peers.requests.isEmpty { expireStrongRequests() }
         if store.peers.exchange.hasParcels(for: number) {
-            store.peers.parcels += store.peers.exchange.take(for: number)
+            for parcel in store.peers.exchange.take(for: number) {
+                // On a full disk the other parcels wait behind a merge.
+                if case .block(let block) = parcel {
+                    setBlock(block)
+                } else {
+                    store.peers.parcels.append(parcel)
+                }
+            }
         }
         // Messages from the cluster thread wait until the shard has loaded its own files.
         guard !store.peers.parcels.isEmpty, unsafe store.keeper != nil,
@@ -67,6 +81,7 @@ extension Shard {
         case .walk(let request): return continueWalk(request)
         case .endWalk(let number): store.peers.walks[number] = nil
         case .dropTombstones(let stamp):
+            store.peers.flushes = store.peers.flushes.filter { $0.value > stamp }
             return !store.keyspace.dropTombstones(upTo: stamp, budget: 256)
         case .adopt(let accounts): adopt(accounts)
         case .answer(let ticket, let status, let body):
@@ -74,7 +89,15 @@ extension Shard {
                 HTTPStatus(rawValue: status) ?? .serviceUnavailable, .none, body, to: number,
                 ticket: ticket)
         case .barrier(let barrier, let number): return begin(barrier, number: number)
-        case .home(let hasMajority): openGate(hasMajority: hasMajority)
+        case .home(let hasMajority, let stamp):
+            store.keyspace.restore(stamp)
+            openGate(hasMajority: hasMajority)
+        case .block: break
+        case .overtaken: withholdConfirmations()
+        case .silent(let origin, let sinceMs): store.peers.absences[origin] = sinceMs ... .max
+        case .returned(let origin, let atMs):
+            guard let sinceMs = store.peers.absences[origin]?.lowerBound else { break }
+            store.peers.absences[origin] = sinceMs...max(sinceMs, atMs)
         case .receipts(let number, let receipts):
             let step = store.peers.gate.receiptSteps.removeValue(forKey: number)
             step?(&self, receipts)
@@ -171,7 +194,13 @@ extension Shard {
             key, Value(record.valueKind, record.value, contentType: type), version: record.version,
             stamp: record.stamp, created: record.created, owner: RecordOwner(rawValue: owner),
             expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
-        if let cleared = store.keyspace.clearedUpTo(table) {
+        let absence = store.peers.absences[record.stamp.origin]
+        if let absence { countLoss(of: key, to: record.stamp, during: absence) }
+        // A flush here could not delete the keys that only an absent member had.
+        let flush = store.peers.flushes[table].flatMap {
+            $0.milliseconds < absence?.upperBound ?? .min ? $0 : nil
+        }
+        if let cleared = store.keyspace.clearedUpTo(table) ?? flush {
             store.keyspace.takeOutCleared(key, at: turn.wallMs)
             store.peers.isMerging = false
             if store.keyspace.changeCount > 0 { recordChanges() }
@@ -196,6 +225,15 @@ extension Shard {
             store.keyspace.forget(key, upTo: record.stamp)
         }
         if applied == .taken, table < ReservedTable.count { takeEffect(record, in: table) }
+    }
+
+    /// Counts a write of this node that a later one replaces, if neither node heard the other.
+    private mutating func countLoss(of key: Key, to stamp: Stamp, during time: ClosedRange<Int64>) {
+        guard time.contains(stamp.milliseconds), key.table >= ReservedTable.count,
+            let own = store.keyspace.lastVersion(of: key)?.stamp, own < stamp,
+            own.origin == store.peers.origin, time.contains(own.milliseconds)
+        else { return }
+        store.peers.exchange.lostWrites.add(1, ordering: .relaxed)
     }
 
     mutating func table(_ space: Space, _ name: UnsafeRawBufferPointer) -> TableNumber? {

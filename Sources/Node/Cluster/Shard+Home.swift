@@ -2,6 +2,7 @@ import Cluster
 import Keyspace
 import Machine
 import Synchronization
+import Wire
 
 /// A point that the cluster thread asks every shard to reach. A shard that reaches it has handled
 /// all earlier messages from the thread.
@@ -39,7 +40,10 @@ struct HomeGate {
         case synced(CommitPosition, untilMs: UInt64)
     }
 
+    enum Claim { case here, waits, refused(WriteBlock) }
+
     var isOpen = false
+    var block: WriteBlock?
     var hasAsked = false
     var openedTurn: UInt32 = 0
     /// How many admitted multi-step operations are running: transactions, and changes of accounts
@@ -47,12 +51,17 @@ struct HomeGate {
     var users = 0
     var lines: Set<UInt32> = []
     var steps: [(inout Shard, _ hasMajority: Bool) -> Void] = []
+    /// The tickets of blocked clients that were woken while the home was refused.
+    var woken: [UInt64] = []
     var barriers: [(number: UInt64, condition: Condition)] = []
     var receiptSteps: [UInt64: (inout Shard, Receipts) -> Void] = [:]
     var inquirySteps: [UInt64: (inout Shard, Int?) -> Void] = [:]
     /// For each connection that awaits another node's write, the number of its wait.
     var suspended: [UInt32: UInt64] = [:]
     var lastWait: UInt64 = 0
+
+    /// Why writes that read first are refused.
+    var refusal: WriteBlock? { block == .slow ? nil : block }
 }
 
 /// A read-modify-write runs only while this node is the cluster's home. See `Home`.
@@ -62,9 +71,7 @@ extension Shard {
     /// How long a change of access rights waits for a live member to acknowledge it.
     private static var receiptWaitMs: Int64 { 10_000 }
 
-    static var noMajority: StaticString {
-        "Most nodes of the cluster are out of reach, so nothing was changed: try again"
-    }
+    static var noMajority: StaticString { WriteBlock.noMajority.sentence }
     static var unconfirmed: StaticString {
         "Most nodes of the cluster did not confirm the change: it may still take effect"
     }
@@ -74,18 +81,27 @@ extension Shard {
 
     // MARK: Waiting for the home
 
-    /// Whether this node is the home, and so may run a read-modify-write. If not, it asks to become
-    /// the home.
+    /// Whether this node is the home, and so may run a write. If not, it asks to become the home. A
+    /// plain write, which does not read first, goes on without a home that is slow or out of reach.
     @inline(never)
-    mutating func claimHome() -> Bool {
-        guard isInCluster else { return true }
+    mutating func claimHome(isPlain: Bool = false) -> HomeGate.Claim {
+        guard isInCluster else { return .here }
+        if let block = store.peers.gate.refusal {
+            return isPlain && !block.refusesAll ? .here : .refused(block)
+        }
         let isOpen = store.peers.gate.isOpen
         if isOpen, turn.nowMs < store.peers.exchange.homeUntilMs.load(ordering: .acquiring) {
-            return true
+            return .here
         }
         if !store.peers.gate.hasAsked { store.peers.exchange.send(.wantHome(anew: isOpen)) }
         store.peers.gate.hasAsked = true
-        return false
+        return isPlain && store.peers.gate.block == .slow ? .here : .waits
+    }
+
+    /// The reply to a client's write while this node takes none at all.
+    var writeRefusal: Outcome? {
+        guard let block = store.peers.gate.block, block.refusesAll else { return nil }
+        return .error(.serviceUnavailable, block.sentence)
     }
 
     /// Call after `claimHome` has failed. Pauses the connection's input until this node is the
@@ -95,15 +111,20 @@ extension Shard {
         store.peers.gate.lines.insert(line.number)
     }
 
-    /// Call after `claimHome` has failed. Calls `step` once this node is the home.
-    mutating func atHome(_ step: @escaping (inout Shard) -> Void) {
-        store.peers.gate.steps.append { shard, _ in step(&shard) }
+    /// Call after `claimHome` has failed. Calls `step` once this node is the home, or with the
+    /// reason why it cannot be.
+    mutating func atHome(_ step: @escaping (inout Shard, WriteBlock?) -> Void) {
+        store.peers.gate.steps.append { shard, _ in
+            let refusal = shard.store.peers.gate.refusal
+            step(&shard, refusal)
+        }
     }
 
     /// Asks all members to make this node the home. Then calls `step` with whether a majority has
     /// answered.
     mutating func withMajority(_ step: @escaping (inout Shard, _ hasMajority: Bool) -> Void) {
         guard isInCluster else { return step(&self, true) }
+        guard store.peers.gate.refusal == nil else { return step(&self, false) }
         store.peers.gate.steps.append(step)
         store.peers.exchange.send(.wantHome(anew: true))
     }
@@ -114,17 +135,44 @@ extension Shard {
 
     mutating func openGate(hasMajority: Bool) {
         store.peers.gate.isOpen = true
-        store.peers.gate.hasAsked = false
         store.peers.gate.openedTurn = turn.number
-        let (steps, lines) = (store.peers.gate.steps, store.peers.gate.lines)
-        store.peers.gate.steps = []
-        store.peers.gate.lines = []
         takeNewRules()
         serveWaiting()
+        runSteps(hasMajority: hasMajority)
+        wakeLines()
+    }
+
+    mutating func setBlock(_ block: WriteBlock?) {
+        store.peers.gate.block = block
+        if store.peers.gate.refusal != nil {
+            runSteps(hasMajority: false)
+        } else {
+            let resp = unsafe resp
+            unsafe resp.pointee.called += store.peers.gate.woken
+            store.peers.gate.woken = []
+        }
+        wakeLines()
+    }
+
+    private mutating func runSteps(hasMajority: Bool) {
+        let steps = store.peers.gate.steps
+        store.peers.gate.steps = []
+        store.peers.gate.hasAsked = false
         for step in steps { step(&self, hasMajority) }
+    }
+
+    /// Lets the connections that wait for the home try again.
+    private mutating func wakeLines() {
+        let lines = store.peers.gate.lines
+        store.peers.gate.lines = []
         for number in lines {
             let line = transport.line(number)
             guard line.flags.contains(.awaitsHome) else { continue }
+            // The request of another protocol is a step, which its successors must not overtake.
+            if !store.peers.gate.steps.isEmpty, unsafe line.resp == nil {
+                store.peers.gate.lines.insert(number)
+                continue
+            }
             line.flags.remove(.awaitsHome)
             if line.state == .open { makeRunnable(line) }
         }

@@ -39,13 +39,10 @@ extension Shard {
         store.peers.exchange.send(.regroup(without: gone))
     }
 
-    /// Why this node has not caught up with its cluster; nil if it has.
-    var missingOfCluster: StaticString? {
-        mutating get {
-            store.peers.exchange.view.withLock { view in
-                guard let view, !view.isCaughtUp else { return nil }
-                return view.waitsFor
-            }
-        }
+    /// Why this node is not ready to serve as a member; nil if it is.
+    var clusterRefusal: ErrorText? {
+        guard let view = store.peers.exchange.view.withLock({ $0 }) else { return nil }
+        if let trouble = view.trouble { return ErrorText(trouble) }
+        return view.isCaughtUp ? nil : "The node is catching up with its cluster: \(view.waitsFor)"
     }
 }

@@ -112,6 +112,10 @@ extension Shard {
         sendSafeChanges()
         if !store.peers.transfers.isEmpty { tendTransfers() }
         answerSyncs()
+        if store.peers.isDiskFull != (figures.tally.diskTrouble != 0) {
+            store.peers.isDiskFull.toggle()
+            store.peers.exchange.send(.disk(shard: number, isFull: store.peers.isDiskFull))
+        }
         if !store.peers.gate.barriers.isEmpty { passBarriers() }
     }
 

@@ -120,10 +120,8 @@ extension Shard {
         if !store.durability.isReady {
             return replyError(line, shape, .serviceUnavailable, "The node is still loading")
         }
-        if let missing = missingOfCluster {
-            return replyError(
-                line, shape, .serviceUnavailable,
-                "The node is catching up with its cluster: \(missing)")
+        if let refusal = clusterRefusal {
+            return replyError(line, shape, .serviceUnavailable, refusal)
         }
         if let trouble = diskTrouble {
             return replyError(line, shape, .serviceUnavailable, ErrorText(trouble.sentence))

@@ -1,3 +1,4 @@
+import Cluster
 import Glibc
 import Keyspace
 import Machine
@@ -64,9 +65,12 @@ extension Shard {
         unsafe write(work, ticket: ticket, to: message.baseAddress.unsafelyUnwrapped)
         unsafe state.pointee.clientMemory.hold(message.count)
         awaitHome(line)
-        atHome { shard in
+        atHome { shard, refusal in
             unsafe shard.state.pointee.release(message.count)
-            unsafe shard.release(message, to: target)
+            guard let refusal else { return unsafe shard.release(message, to: target) }
+            unsafe shard.refuseWork(
+                UnsafeRawBufferPointer(message), from: shard.number, because: refusal.sentence)
+            unsafe message.deallocate()
         }
     }
 
@@ -123,10 +127,13 @@ extension Shard {
         }
     }
 
-    /// Refuses work that has waited too long for memory.
-    mutating func refuseWork(_ message: UnsafeRawBufferPointer, from shard: Int) {
+    /// Refuses work that has waited in vain.
+    mutating func refuseWork(
+        _ message: UnsafeRawBufferPointer, from shard: Int,
+        because sentence: StaticString = Outcome.tooMuchHeld
+    ) {
         let work = unsafe message.load(as: Message.Work.self)
-        let outcome = Outcome.error(.serviceUnavailable, Outcome.tooMuchHeld)
+        let outcome = Outcome.error(.serviceUnavailable, sentence)
         let head = unsafe Message.Answer(
             status: outcome.status.rawValue, hasTag: false,
             extras: AnswerExtras(retryAfterS: 1), ticket: work.ticket, version: 0, stamp: 0,

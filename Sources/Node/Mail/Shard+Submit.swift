@@ -1,4 +1,6 @@
+import Cluster
 import Keyspace
+import Wire
 
 /// The result of `submit`.
 enum Submitted {
@@ -32,6 +34,7 @@ extension Shard {
         ticket: (inout Shard) -> UInt64
     ) -> Submitted {
         if let line, isInCluster {
+            if work.kind != .get, let refusal = writeRefusal { return .done(refusal) }
             if needsAgreement(work) {
                 guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else {
                     return .busy
@@ -39,7 +42,10 @@ extension Shard {
                 propose(work, from: line, ticket: ticket(&self))
                 return .pending
             }
-            if work.readsFirst, !claimHome() {
+            switch work.readsFirst ? claimHome() : .here {
+            case .here: break
+            case .refused(let block): return .done(.error(.serviceUnavailable, block.sentence))
+            case .waits:
                 guard mayWaitForCluster else { return .busy }
                 waitForHome(work, line, ticket: ticket(&self))
                 return .pending

@@ -84,6 +84,19 @@ struct MetricsText {
             "needletail_cluster_members_alive", "Members that this node hears, itself included.",
             UInt64(cluster.nodes.count(where: \.isAlive)))
         gauge(
+            "needletail_cluster_has_majority", "1 while this node hears most members.",
+            2 * cluster.nodes.count(where: \.isAlive) > cluster.nodes.count ? 1 : 0)
+        gauge(
+            "needletail_cluster_members_behind", "Members that cannot keep up, or cannot write.",
+            UInt64(cluster.behindCount))
+        gauge(
+            "needletail_cluster_clock_is_far", "1 while this node's clock stops its writes.",
+            cluster.isClockFar ? 1 : 0)
+        counter(
+            "needletail_cluster_lost_writes",
+            "Writes of this node that a member replaced while it was out of reach.",
+            cluster.lostWrites)
+        gauge(
             "needletail_cluster_engine_connected", "1 while the node reaches its engine.",
             cluster.hasEngine ? 1 : 0)
         gauge(

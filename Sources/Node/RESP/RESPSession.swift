@@ -99,6 +99,7 @@ enum PartStep: UInt8 {
     /// of that wait.
     var awaitsAgreement = false
     var agreement: Bool? = nil
+    var homeWrites = HomeWrites.none
     /// CLIENT PAUSE is delaying this connection's next command.
     var isPaused = false
     /// The subcommand of `lastCommand`, if that has any.

@@ -1,8 +1,18 @@
+import Cluster
 import Machine
 import Wire
 
-/// Commands in a cluster. Most writes wait until this node is the home (see `Home`), and WAIT waits
-/// for other members to acknowledge.
+/// Whether WAIT can confirm a connection's writes that read first.
+enum HomeWrites {
+    case none, unconfirmed
+    /// The other members may have gone on without them.
+    case overtaken
+    /// WAIT has reported that. The connection's next write starts afresh.
+    case reported
+}
+
+/// Commands in a cluster. Every write waits until this node is the home (see `Home`), so it sees all
+/// writes that any node has acknowledged to a Redis client. WAIT waits for other members.
 extension Shard {
     /// The longest timeout of WAIT. A WAIT occupies a reply slot even after its client has
     /// disconnected.
@@ -11,7 +21,7 @@ extension Shard {
     /// Whether a command's writes depend on the data that it reads.
     static func readsFirst(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
         switch facts.command {
-        case .setex, .psetex, .mset, .del, .unlink, .flushdb, .flushall: return false
+        case .setex, .psetex, .mset, .flushdb, .flushall: return false
         case .set:
             return (3..<words.count).contains {
                 let word = unsafe words[$0]
@@ -29,31 +39,58 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Care {
-        if let care = unsafe takeStrong(line, session, facts, words) { return care }
-        let needsHome: Bool
-        if let queue = unsafe session.pointee.queue {
-            needsHome = facts.command == .exec && queue.writes
-        } else if facts.command == .wait, unsafe !session.pointee.isSubscribed {
-            return waitForReceipts(line, facts, words)
-        } else {
-            // After WATCH the client reads, and a stale value would only make its EXEC fail.
-            needsHome = facts.command == .watch || Self.readsFirst(facts, words)
+        let isQueued = unsafe session.pointee.queue != nil
+        let readsFirst =
+            isQueued
+            ? unsafe facts.command == .exec && session.pointee.queue?.writes == true
+            : Self.readsFirst(facts, words)
+        let writes = readsFirst || (!isQueued && facts.flags.contains(.write))
+        if writes, let block = store.peers.gate.block, block.refusesAll {
+            return unsafe refuseWrite(session, block)
         }
-        guard needsHome, !claimHome() else { return .carryOut }
-        awaitHome(line)
-        return .waits
+        if let care = unsafe takeStrong(line, session, facts, words) { return care }
+        if facts.command == .wait, !isQueued, unsafe !session.pointee.isSubscribed {
+            return unsafe waitForReceipts(line, session, facts, words)
+        }
+        // After WATCH the client reads, and a stale value would only make its EXEC fail.
+        guard writes || (facts.command == .watch && !isQueued) else { return .carryOut }
+        switch claimHome(isPlain: !readsFirst) {
+        case .here:
+            if writes, unsafe session.pointee.homeWrites != .overtaken {
+                let isOpen = unsafe readsFirst || session.pointee.homeWrites == .unconfirmed
+                unsafe session.pointee.homeWrites = isOpen ? .unconfirmed : .none
+            }
+            return .carryOut
+        case .refused(let block): return writes ? unsafe refuseWrite(session, block) : .carryOut
+        case .waits:
+            awaitHome(line)
+            return .waits
+        }
     }
 
-    /// Keeps this node the cluster's home until the transaction ends, if the transaction needs
-    /// that.
+    private mutating func refuseWrite(
+        _ session: UnsafeMutablePointer<RESPSession>, _ block: WriteBlock
+    ) -> Care {
+        if unsafe session.pointee.queue.take() != nil { unsafe session.pointee.unwatch() }
+        let code = block == .diskFull ? "MISCONF" : block == .starting ? "LOADING" : "CLUSTERDOWN"
+        let resp = unsafe resp
+        unsafe resp.pointee.out.add("-\(code) \(block.sentence)\r\n")
+        return .isAnswered
+    }
+
+    /// See `Home.Output.overtaken`.
+    mutating func withholdConfirmations() {
+        for number in unsafe resp.pointee.sessions {
+            guard let session = unsafe transport.line(number).resp,
+                unsafe session.pointee.homeWrites == .unconfirmed
+            else { continue }
+            unsafe session.pointee.homeWrites = .overtaken
+        }
+    }
+
+    /// Keeps this node the cluster's home until the transaction ends, if it writes.
     mutating func holdHome(for transaction: UnsafeMutablePointer<RESPTransaction>) {
         guard isInCluster, unsafe transaction.pointee.writes else { return }
-        let queue = unsafe transaction.pointee.queue
-        if unsafe transaction.pointee.kind == .single,
-            !queue.withWords(0, { Self.readsFirst(queue.entries[0].facts, $0) })
-        {
-            return
-        }
         unsafe transaction.pointee.holdsHome = true
         holdHome()
     }
@@ -74,7 +111,8 @@ extension Shard {
     private static var waitsMax: Int { 4096 }
 
     private mutating func waitForReceipts(
-        _ line: Line, _ facts: CommandFacts, _ words: RESPWords
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
     ) -> Care {
         // The command itself reports bad arguments.
         guard let count = unsafe RESPNumber.integer(words[1]),
@@ -91,10 +129,29 @@ extension Shard {
         countCommand(facts)
         let ticket = awaitAnswer(line, [])
         line.flags.insert(.servesManyKeys)
+        let (index, id) = unsafe (line.number, session.pointee.id)
         afterReceipts(
             count: Int(count),
             timeoutMs: timeoutMs == 0 ? Self.waitMsMax : min(timeoutMs, Self.waitMsMax)
-        ) { shard, receipts in shard.answerWaiting(ticket, ":\(receipts.count)\r\n") }
+        ) { shard, receipts in
+            let count = shard.confirmedCount(receipts, line: index, session: id)
+            shard.answerWaiting(ticket, ":\(count)\r\n")
+        }
         return .isAnswered
+    }
+
+    private mutating func confirmedCount(_ receipts: Receipts, line: UInt32, session id: UInt64)
+        -> Int
+    {
+        guard let session = unsafe transport.line(line).resp, unsafe session.pointee.id == id
+        else { return 0 }
+        switch unsafe session.pointee.homeWrites {
+        case .overtaken, .reported:
+            unsafe session.pointee.homeWrites = .reported
+            return 0
+        case .none, .unconfirmed:
+            if receipts.isMajority { unsafe session.pointee.homeWrites = .none }
+            return receipts.count
+        }
     }
 }

@@ -221,6 +221,7 @@ import Wire
         turn.number &+= 1
         mail.awaitsMailRoom = false
         turn.wallMs = Int64(Clock.wallMs())
+        if isInCluster { useClusterClock() }
         if isLoading { takeLoaded() }
         takeNewRules()
         if accounts.authenticator.hasEnds {

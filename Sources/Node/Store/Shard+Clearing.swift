@@ -56,6 +56,10 @@ extension Shard {
     private static var clearingRetryMs: UInt64 { 5 }
 
     mutating func clear(_ table: TableNumber) {
+        if isInCluster {
+            store.peers.flushes[table] = Stamp(
+                milliseconds: turn.wallMs - 1, counter: 0, origin: store.peers.origin)
+        }
         if store.keyspace.count(of: table) > Self.clearedAtOnceMax, clearByMark(table) { return }
         var left = store.keyspace.count(of: table)
         while left > 0 {

@@ -58,6 +58,7 @@ extension Shard {
         if kind == .store, !isKnown {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
+        if kind == .store, let refusal = writeRefusal { return replyOutcome(line, shape, refusal) }
         if let type = unsafe request.field(.contentType), unsafe !Self.isJSON(type.bytes, .put) {
             return replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
         }

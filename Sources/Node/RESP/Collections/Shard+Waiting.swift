@@ -111,10 +111,10 @@ extension Shard {
             let hash = unsafe key.name.withUnsafeBytes {
                 unsafe store.keyspace.hashing.hash(key.table, $0)
             }
-            if (hasLocks && mustWait(hash)) || !claimHome() {
-                locked.append(key)
-            } else {
+            if !(hasLocks && mustWait(hash)), case .here = claimHome() {
                 serve(key)
+            } else {
+                locked.append(key)
             }
         }
         for key in locked {
@@ -368,7 +368,11 @@ extension Shard {
     private mutating func tryAgain(_ ticket: UInt64) {
         let resp = unsafe resp
         guard let parked = unsafe resp.pointee.parked[ticket] else { return }
-        guard claimHome() else { return atHome { $0.tryAgain(ticket) } }
+        switch claimHome() {
+        case .here: break
+        case .waits: return atHome { shard, _ in shard.tryAgain(ticket) }
+        case .refused: return store.peers.gate.woken.append(ticket)
+        }
         guard mail.pending.hasFreeForRequest else {
             return unsafe resp.pointee.called.append(ticket)
         }

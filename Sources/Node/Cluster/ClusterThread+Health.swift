@@ -1,0 +1,147 @@
+import Cluster
+import Keyspace
+import Machine
+import Synchronization
+
+/// The state of this node and of the other members, apart from who is alive.
+struct MemberHealth {
+    /// The shards whose disk takes no writes.
+    var fullShards: Set<Int> = []
+    var behindSinceMs: Int64?
+    var own = Health.well
+    var sendDueMs: Int64 = 0
+    var others: [Origin: Health] = [:]
+    /// What the shards and the log were last told.
+    var block: WriteBlock?
+    var hadMajority = true
+    var lostCount: UInt64 = 0
+    var lostDueMs: Int64 = 0
+}
+
+/// Keeps the time, exchanges reports of health, and warns the operator.
+extension ClusterThread {
+    private static let behindMs: Int64 = 5000
+    private static let lostEveryMs: Int64 = 10_000
+
+    // MARK: Clocks
+
+    /// The time in the newest stamp that this node has given or seen.
+    var stampMs: Int64 {
+        let own = Stamp(rawValue: exchange.newestStamp.load(ordering: .relaxed))
+        return max(wallMs, own.milliseconds, replica?.newestStamp.milliseconds ?? 0)
+    }
+
+    /// Called at the beginning of a turn.
+    func readClocks() {
+        nowMs = Int64(Clock.monotonicMs())
+        let (systemMs, wasFar) = (Int64(Clock.wallMs()), clock.isFar)
+        // Without other members, there is no better time than the system's.
+        if replica == nil { clock = ClusterClock(systemMs: systemMs, at: nowMs) }
+        wallMs = clock.tick(
+            systemMs: systemMs, stampMs: stampMs, at: nowMs, silenceMs: settings.silenceMaxMs)
+        exchange.clockOffsetMs.store(clock.offsetMs, ordering: .relaxed)
+        guard clock.isFar != wasFar else { return }
+        guard clock.isFar else { return log.info("clock agrees with the other members") }
+        log.warn(
+            "clock far from the other members",
+            ("hint", "this node takes no writes until its clock is right: check NTP"))
+    }
+
+    /// Whether following this stamp would take the node's clock far ahead.
+    func isFarAhead(_ stamp: Stamp, of referenceMs: Int64) -> Bool {
+        stamp.milliseconds - referenceMs > HybridClock.driftMaxMs
+    }
+
+    /// Such a batch waits until its time has come.
+    func isFarAhead(_ batch: Batch) -> Bool {
+        let referenceMs = stampMs
+        return isFarAhead(batch.claim, of: referenceMs)
+            || batch.entries.contains { isFarAhead($0.stamp, of: referenceMs) }
+    }
+
+    // MARK: Reports
+
+    private var ownHealth: Health {
+        if !health.fullShards.isEmpty { return .diskFull }
+        if clock.isFar { return .clock }
+        if home.isOverdue(at: nowMs) { return .overdue }
+        return health.behindSinceMs.map { nowMs - $0 >= Self.behindMs } == true ? .behind : .well
+    }
+
+    func sendHealth() {
+        guard let replica else { return }
+        let isBehind = isCrowded || (!isClosed && !replica.isCaughtUp(with: alive))
+        health.behindSinceMs = isBehind ? health.behindSinceMs ?? nowMs : nil
+        let own = ownHealth
+        guard own != health.own || nowMs >= health.sendDueMs else { return }
+        (health.own, health.sendDueMs) = (own, nowMs + settings.heartbeatMs)
+        let clocks = ClusterClock.Reading(
+            systemMs: Int64(Clock.wallMs()), usedMs: wallMs, stampMs: stampMs)
+        for origin in others { send(.health(own, clocks), to: origin) }
+    }
+
+    func note(_ reported: Health, of origin: Origin) {
+        guard health.others.updateValue(reported, forKey: origin) ?? .well != reported else {
+            return
+        }
+        let address = ("addr", ledger.next.membership[origin]?.address ?? "")
+        let why: String
+        switch reported {
+        case .well: return log.info("member", address, ("status", "well"))
+        case .behind: why = "it applies changes too slowly, or cannot get them"
+        case .diskFull: why = "its disk takes no writes"
+        case .clock: why = "its clock is wrong"
+        case .overdue: why = "it does not hand over the home: does a script run there?"
+        }
+        log.warn("member falls behind", address, ("why", why))
+    }
+
+    // MARK: Warnings
+
+    /// A member has died or returned. The shards learn for how long it was out of reach.
+    func noteChange(of member: Membership.Member, isAlive: Bool) {
+        let sinceMs = heard[member.origin]?.atMs ?? wallMs
+        exchange.sendAll(
+            isAlive
+                ? .returned(member.origin, atMs: wallMs) : .silent(member.origin, sinceMs: sinceMs)
+        )
+        if isAlive { return log.info("member", ("addr", member.address), ("status", "alive")) }
+        health.others[member.origin] = nil
+        warnOfDeath(member)
+    }
+
+    private func warnOfDeath(_ member: Membership.Member) {
+        log.warn(
+            "member dead", ("addr", member.address),
+            ("hint", "start it, or remove it with CLUSTER FORGET \(member.nodeID)"))
+    }
+
+    /// Warns of the members that have not answered since this node's start.
+    func warnOfAbsentMembers() {
+        for origin in others where heard[origin] == nil && !alive.contains(origin) {
+            exchange.sendAll(.silent(origin, sinceMs: wallMs - (nowMs - startedMs)))
+            if let member = ledger.next.membership[origin] { warnOfDeath(member) }
+        }
+    }
+
+    func warnOfLosses() {
+        if hasMajority != health.hadMajority, hasMajority ? !awaitsContact : true {
+            health.hadMajority = hasMajority
+            let counts = ("members", "\(living.count + 1) of \(others.count + 1)")
+            if hasMajority {
+                log.info("majority again", counts)
+            } else {
+                let writes = needsMajority ? "writes that read first, " : ""
+                log.warn(
+                    "no majority", counts,
+                    ("hint", "\(writes)strong tables and changes of accounts are refused"))
+            }
+        }
+        let lost = exchange.lostWrites.load(ordering: .relaxed)
+        guard lost > health.lostCount, nowMs >= health.lostDueMs else { return }
+        log.warn(
+            "writes lost to later writes", ("count", Int(lost - health.lostCount)),
+            ("hint", "another member changed the same keys while it was out of reach"))
+        (health.lostCount, health.lostDueMs) = (lost, nowMs + Self.lostEveryMs)
+    }
+}
