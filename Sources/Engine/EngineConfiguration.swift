@@ -33,6 +33,10 @@ enum EngineConfiguration {
                 listen: \(quoted(settings.listen))
                 advertise: \(quoted(settings.advertise))
                 pool_size: 3
+                # A silent route is closed after 10 s. TCP alone retries ever more slowly, so a
+                # partition would outlast the network's fault.
+                ping_interval: "2s"
+                ping_max: 4
                 routes: [
                     \(routes.joined(separator: "\n        "))
                 ]

@@ -22,6 +22,7 @@ final class EngineDialogue {
         }
         let endMs = Clock.monotonicMs() + Self.waitMs
         guard case .info(let range) = try next(by: endMs) else { throw Self.strange }
+        if let why = SocketOwner.objection(toPeerOf: socket.fd) { throw EngineFailure(why) }
         let info = socket.bytes(range)
         serverID = unsafe info.withUnsafeBytes {
             unsafe JetStreamAnswer.string("server_id", in: $0) ?? ""

@@ -62,6 +62,8 @@ public final class EngineKeeper {
     private var settings: Settings
     private var folder: String { settings.directory + "/engine" }
     private var child: Int32 = 0
+    /// The signal that ended the last child; 0 if it exited by itself.
+    private var fatalSignal: Int32 = 0
     private var startedMs: UInt64 = 0
     private var restartMs = restartMsMin
     private var dialogue: EngineDialogue?
@@ -203,6 +205,7 @@ public final class EngineKeeper {
         guard child > 0 else { return false }
         var status: Int32 = 0
         guard unsafe waitpid(child, &status, WNOHANG) != 0 else { return true }
+        fatalSignal = status & 0x7f
         child = 0
         return false
     }
@@ -272,8 +275,11 @@ public final class EngineKeeper {
         }
     }
 
-    /// The engine's last logged error, without its timestamp and process id.
+    /// The signal that killed the engine, or else its last logged error without the timestamp and
+    /// the process id.
     private var lastWords: String {
+        if fatalSignal == SIGKILL { return "it was killed by SIGKILL, perhaps for lack of memory" }
+        if fatalSignal != 0 { return "it was killed by signal \(fatalSignal)" }
         let text = String(
             decoding: (FileBytes.read(folder + "/engine.log") ?? []).suffix(16_384), as: UTF8.self)
         let lines = text.split(separator: "\n")

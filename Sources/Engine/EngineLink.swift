@@ -73,6 +73,8 @@ public final class EngineLink {
     private static let liveBytesMax = 16 << 20
     private static let outputBytesMax = 128 << 20
     private static let chainsBytesMax: UInt64 = 512 << 20
+    /// Deleted values stay in `E` this long. A member that was away for longer gets a copy.
+    private static let chainsAgeMsMax: UInt64 = 86_400_000
     /// More copies of a stream make each append slower and add little safety.
     public static let replicasMax = 5
     static let readMessagesMax = 128
@@ -103,6 +105,8 @@ public final class EngineLink {
     public private(set) var trouble: String?
 
     private let isShared: Bool
+    /// The user that the node's own engine runs as.
+    var engineUser = geteuid()
     /// The last server's description of itself, as JSON.
     private(set) var greeting: [UInt8] = []
 
@@ -187,12 +191,13 @@ public final class EngineLink {
         carryOn(ReplicaCheck(engineName: engineName, prefix: prefix), ticket)
     }
 
-    /// Trims the oldest messages of `E` if it exceeds half a gigabyte. One member does this about
-    /// once a minute. `done` is the answer.
+    /// Trims the oldest messages of `E` if it exceeds half a gigabyte, and those older than a
+    /// day. One member does this about once a minute. `done` is the answer.
     public func tidy(ticket: UInt64) { tidy(bytesMax: Self.chainsBytesMax, ticket: ticket) }
 
-    func tidy(bytesMax: UInt64, ticket: UInt64) {
-        carryOn(Tidying(bytesMax: bytesMax, prefix: prefix), ticket)
+    func tidy(bytesMax: UInt64, ageMsMax: UInt64 = chainsAgeMsMax, ticket: UInt64) {
+        let sinceS = (Int(Clock.wallMs()) - Int(ageMsMax)) / 1000
+        carryOn(Tidying(bytesMax: bytesMax, keptSinceS: sinceS, prefix: prefix), ticket)
     }
 
     private func carryOn(_ errand: any Errand, _ ticket: UInt64) {
@@ -389,6 +394,9 @@ public final class EngineLink {
     }
 
     private func greet(_ info: [UInt8]) {
+        if !isShared, let why = SocketOwner.objection(toPeerOf: socket!.fd, user: engineUser) {
+            return lose(why: why)
+        }
         greeting = info
         let address = addresses[(nextAddress + addresses.count - 1) % addresses.count]
         let wantsTLS = address.isSecure || Self.wantsTLS(info)
@@ -504,13 +512,15 @@ public final class EngineLink {
             }
             return
         }
-        // The reply may be a stored message. Then the caller wants only its sequence.
+        // The reply may be a stored message. Then the caller wants only its sequence. With 404
+        // there is no such message.
         let stored = socket!.look {
             NATSHeaders.number("Nats-Sequence", in: $0, message.headers)
         }
         let answer =
-            stored.map { JetStreamAnswer(sequence: $0) }
-            ?? JetStreamAnswer.parse(socket!.bytes(message.payload))
+            stored != nil || status == 404
+            ? JetStreamAnswer(sequence: stored)
+            : JetStreamAnswer.parse(socket!.bytes(message.payload))
         guard let answer else {
             return fail(
                 item.request, sentMs: item.sentMs, why: "the engine's answer is not understood")

@@ -1,3 +1,4 @@
+internal import Glibc
 internal import Wire
 
 /// A task made of several consecutive requests to the engine. It is safe to restart.
@@ -103,18 +104,20 @@ struct ReplicaCheck: Errand {
     }
 }
 
-/// Cuts the oldest quarter off `E` when it has grown too large. A node that still needs those
-/// messages asks a member for a copy.
+/// Cuts old messages off `E`, and its oldest quarter when it has grown too large. A node that still
+/// needs those messages asks a member for a copy.
 struct Tidying: Errand {
-    private enum Step { case look, last, trim }
+    private enum Step { case look, firstKept, last, trim }
 
     private let prefix: String
     private let bytesMax: UInt64
+    private let keptSinceS: Int
     private var step = Step.look
     private var subjects: [String] = []
     private var cut: UInt64 = 0
 
-    init(bytesMax: UInt64, prefix: String) {
+    init(bytesMax: UInt64, keptSinceS: Int, prefix: String) {
+        self.keptSinceS = keptSinceS
         self.bytesMax = bytesMax
         self.prefix = prefix
     }
@@ -124,23 +127,43 @@ struct Tidying: Errand {
     var question: (name: String, body: String) {
         switch step {
         case .look: ("STREAM.INFO.\(stream)", #"{"subjects_filter":"\#(prefix)e.*"}"#)
+        case .firstKept:
+            (
+                "DIRECT.GET.\(stream)",
+                #"{"start_time":"\#(keptSince)","next_by_subj":"\#(prefix)e.*"}"#
+            )
         case .last: ("DIRECT.GET.\(stream)", #"{"last_by_subj":"\#(subjects[0])"}"#)
         case .trim:
             ("STREAM.PURGE.\(stream)", #"{"filter":"\#(subjects[0])","seq":\#(cut)}"#)
         }
     }
 
+    /// The time in the form of RFC 3339.
+    private var keptSince: String {
+        var (seconds, parts) = unsafe (keptSinceS, tm())
+        var text = [UInt8](repeating: 0, count: 32)
+        unsafe gmtime_r(&seconds, &parts)
+        let count = unsafe strftime(&text, 32, "%Y-%m-%dT%H:%M:%SZ", &parts)
+        return String(decoding: text.prefix(count), as: UTF8.self)
+    }
+
+    /// The stream's first and last sequence, and the first one to keep.
+    private var first: UInt64 = 0
+    private var last: UInt64 = 0
     private var from: UInt64 = 0
 
     mutating func take(_ answer: JetStreamAnswer) -> ErrandProgress {
         guard answer.errorCode == 0 else { return .failed(answer.reason) }
         switch step {
         case .look:
-            guard let state = answer.state, state.bytes > bytesMax else { return .done }
-            subjects = state.subjects
-            from =
-                state.firstSequence
-                + (state.lastSequence - min(state.lastSequence, state.firstSequence)) / 4
+            guard let state = answer.state else { return .done }
+            (subjects, first, last) = (state.subjects, state.firstSequence, state.lastSequence)
+            if state.bytes > bytesMax { from = first + (last - min(last, first)) / 4 }
+            step = .firstKept
+        case .firstKept:
+            // Without a sequence, all messages are old.
+            from = max(from, answer.sequence ?? last)
+            guard from > first else { return .done }
             step = .last
         case .last:
             // Keep the last message of a subject, however old it is: it holds the subject's

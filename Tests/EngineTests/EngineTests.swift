@@ -124,6 +124,64 @@ private let hasEngine = ConditionTrait.enabled(
             all.map { String(decoding: $0.payload, as: UTF8.self) } == (0..<45).map(String.init))
     }
 
+    @Test func `old changes leave the engine, except the last of each node`() throws {
+        let engines = try Engines(2)
+        for index in 0..<2 { #expect(engines.hearConnected(index)) }
+        // With one replica, every read sees every append.
+        #expect(engines.provide(0, members: 1) == nil)
+        func append(_ subject: String, after: UInt64) throws -> UInt64 {
+            try #require(engines.appendSurely(0, subject, "\(after)", expecting: after))
+        }
+        func left(since: Date) -> [UInt64] {
+            let ticket = engines.newTicket()
+            let ageMs = UInt64(max(0, -since.timeIntervalSinceNow * 1000))
+            engines.links[0].tidy(bytesMax: .max, ageMsMax: ageMs, ticket: ticket)
+            #expect(engines.hearDone(0, ticket) == .some(nil))
+            return ["e.1", "e.2"].flatMap { engines.read(0, $0, after: 0).map(\.sequence) }
+        }
+        // The age limit counts whole seconds.
+        func nextSecond() -> Date {
+            usleep(1_100_000)
+            return Date()
+        }
+        #expect(left(since: Date()) == [])
+        let idle = try append("e.1", after: append("e.1", after: 0))
+        let old = try append("e.2", after: 0)
+        let since = nextSecond()
+        _ = nextSecond()
+        let young = try append("e.2", after: old)
+        let last = try append("e.2", after: young)
+        #expect(left(since: since - 3600).count == 5)
+        #expect(left(since: since) == [idle, young, last])
+        #expect(left(since: nextSecond()) == [idle, last])
+    }
+
+    @Test func `another user who listens at the engine's port gets no password`() throws {
+        let engines = try Engines(2)
+        #expect(engines.hearConnected(0))
+        let link = EngineLink([engines.keepers[0].address], clusterID: Engines.clusterID)
+        link.engineUser += 1
+        for _ in 0..<600 where link.trouble?.contains("another user") != true {
+            #expect(link.wait(timeoutMs: 50, alsoReadable: -1).isEmpty)
+        }
+        #expect(link.trouble == "another user (uid \(geteuid())) listens at the engine's port")
+        #expect(link.greeting.isEmpty && !link.isConnected)
+    }
+
+    @Test func `the log names the signal that killed the engine`() throws {
+        let engines = try Engines(2)
+        #expect(engines.hearConnected(0))
+        let id = try String(
+            contentsOfFile: "\(engines.folder)/0/engine/engine.pid", encoding: .utf8)
+        kill(try #require(Int32(id.dropLast())), SIGKILL)
+        var line: String?
+        for _ in 0..<600 where line == nil {
+            usleep(50_000)
+            line = engines.tend(0)
+        }
+        #expect(line?.contains("killed by SIGKILL") == true, "\(line ?? "")")
+    }
+
     @Test func `a member that is gone for good counts no more`() throws {
         let engines = try Engines(3)
         for index in 0..<3 { #expect(engines.hearConnected(index)) }
