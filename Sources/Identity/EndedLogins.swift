@@ -2,6 +2,9 @@
 ///
 /// A login needs no entry until it is renewed or revoked. From then on it has one, until its tokens
 /// have expired. A revocation overrides everything older, in whatever order nodes receive it.
+///
+/// The upper half of a login's id names the password that it was made with. So a login ends with
+/// its password, even if a node that had not heard of the change issued it later.
 public struct EndedLogins: ~Copyable {
     /// The most entries of one user, which take about 150 kB in the store. The admin has no limit.
     public static let ofUserMax = 1024
@@ -31,6 +34,10 @@ public struct EndedLogins: ~Copyable {
     /// The entries of each user, by the keys of their records.
     private var entries: [Identifier?: [Identifier: Entry]] = [:]
     private var issuedUpToS: [Identifier: UInt64] = [:]
+    /// The tag of each account's present password.
+    private var passwordTags: [Identifier: UInt32] = [:]
+    /// Begins the id of a login that has a tag. The ids of earlier versions are random throughout.
+    private static let tagMarker: UInt64 = 0x9d3a_51c7
     /// How many entries may be written before the expired ones are removed.
     private var writesUntilSweep = 1024
 
@@ -42,12 +49,23 @@ public struct EndedLogins: ~Copyable {
     public func isInForce(_ claims: Claims) -> Bool {
         guard entries[claims.subject]?[claims.login] == nil, entries[nil]?[claims.login] == nil
         else { return false }
+        if claims.login.high >> 32 == Self.tagMarker, let tag = passwordTags[claims.subject],
+            tag != UInt32(truncatingIfNeeded: claims.login.high)
+        {
+            return false
+        }
         return issuedUpToS[claims.subject].map { claims.issuedAtS > $0 } ?? true
     }
 
     /// The `iat` of a user's next token: now, but at least a second after all revoked tokens.
     public func issueTimeS(for user: Identifier, nowS: UInt64) -> UInt64 {
         max(nowS, (issuedUpToS[user] ?? 0) + 1)
+    }
+
+    /// The id of a new login with the user's present password.
+    public func newLogin(of user: Identifier, random: Identifier) -> Identifier {
+        guard let tag = passwordTags[user] else { return random }
+        return Identifier(high: Self.tagMarker << 32 | UInt64(tag), low: random.low)
     }
 
     // MARK: Deciding
@@ -104,6 +122,12 @@ public struct EndedLogins: ~Copyable {
     }
 
     // MARK: Applying
+
+    /// Takes note of an account's present password. True: the logins with another one have ended.
+    public mutating func adopt(_ account: Account) -> Bool {
+        let tag = account.password.tag
+        return passwordTags.updateValue(tag, forKey: account.id).map { $0 != tag } ?? false
+    }
 
     /// Applies a decision of this node, or a stored one. Returns the keys of the records that it
     /// makes needless.

@@ -202,7 +202,17 @@ public struct Logins: ~Copyable {
     public var waitingCount: Int { attemptOfAsker.count }
 
     /// Loads an account from the store, at start or after a change elsewhere.
-    public mutating func adopt(_ account: Account) { users.adopt(account) }
+    public mutating func adopt(_ account: Account) {
+        // A verdict on the former secret must not become a login with the new one.
+        if users.account(named: account.name)?.password != account.password {
+            for (index, old) in answers.enumerated()
+            where old.verdict == .accepted(account.id, account.name) {
+                answers[index] = Answer(
+                    asker: old.asker, verdict: .busy, name: old.name, address: old.address)
+            }
+        }
+        users.adopt(account)
+    }
 
     /// Up to `limit` accounts from index `place` on, for the admin.
     public func accounts(from place: Int, limit: Int) -> ArraySlice<Account> {
@@ -398,13 +408,15 @@ public struct Logins: ~Copyable {
         }
     }
 
-    /// Reports whether an account from `nextToStore` is now durable or was refused.
-    public mutating func stored(_ number: UInt64, isStored: Bool, nowNs: UInt64) {
+    /// Reports whether an account from `nextToStore` is now durable or was refused. Returns the
+    /// account if it is stored.
+    @discardableResult
+    public mutating func stored(_ number: UInt64, isStored: Bool, nowNs: UInt64) -> Account? {
         guard let index = index(of: number), case .storing(let account) = attempts[index].stage
-        else { return }
+        else { return nil }
         if isStored {
             let newSecret = attempts[index].newSecret
-            users.adopt(account)
+            adopt(account)
             let digest = newSecret.map { key.code(of: $0.secret) } ?? attempts[index].digest
             verified.remember(digest, of: account, nowNs: nowNs)
             _ = succeeded(attempts[index], account, nowNs: nowNs)
@@ -421,6 +433,7 @@ public struct Logins: ~Copyable {
             settle(index, .busy)
         }
         review(nowNs: nowNs)
+        return isStored ? account : nil
     }
 
     // MARK: Decisions

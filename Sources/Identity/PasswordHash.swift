@@ -51,6 +51,9 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
     private let salt: InlineArray<16, UInt8>
     private let derived: Digest
 
+    /// Tells an account's passwords apart. It comes from the salt, so it reveals nothing about them.
+    public var tag: UInt32 { (0..<4).reduce(0) { $0 << 8 | UInt32(salt[$1]) } }
+
     /// Hashes `secret`; blocks. `salt` is 16 random bytes.
     public static func derive(
         _ secret: borrowing Secret, salt: RawSpan, cost: Cost = .standard

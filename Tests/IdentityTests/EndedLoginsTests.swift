@@ -41,6 +41,21 @@ import Testing
         func lets(_ claims: Claims) -> Bool { ended.isInForce(claims) }
         var count: Int { ended.count }
 
+        /// Gives the user of `claims()` a password. True: logins have ended.
+        func learnsPassword(salt: UInt8) -> Bool {
+            let random = [UInt8](repeating: salt, count: 32)
+            let password = PasswordHash(unmatchable: random.span.bytes, cost: .standard)
+            return ended.adopt(
+                Account(
+                    id: claims().subject, name: claims().name, password: password, createdAtMs: 0))
+        }
+
+        func logsIn(atS: UInt64) -> Claims {
+            var new = claims(issuedAtS: atS)
+            new.login = ended.newLogin(of: new.subject, random: identifier(atS))
+            return new
+        }
+
         func reads(_ key: Identifier, _ text: [UInt8]) {
             guard let end = EndedLogins.End(key, encoded: text.span.bytes) else {
                 Issue.record("\(String(decoding: text, as: UTF8.self)) can't be read")
@@ -151,5 +166,28 @@ import Testing
         door.logsOut(login(4000))
         #expect(!door.lets(login(4000)) && !door.lets(first) && door.lets(other))
         #expect(door.keys.count == 2 && door.count == 2)
+    }
+
+    @Test func `a login with my former password ends, even if a cut-off node made it later`() {
+        let (majority, cutOff) = (Door(), Door())
+        for door in [majority, cutOff] { #expect(!door.learnsPassword(salt: 1)) }
+        #expect(majority.learnsPassword(salt: 2))
+        majority.logsOutEverywhere(claims())
+        let mine = majority.logsIn(atS: noonS + 1)
+        let stolen = cutOff.logsIn(atS: noonS + 5)
+        #expect(cutOff.lets(stolen))
+        #expect(cutOff.learnsPassword(salt: 2))
+        for door in [majority, cutOff] {
+            #expect(!door.learnsPassword(salt: 2), "the same password again ends nothing")
+            #expect(!door.lets(stolen) && door.judges(stolen) == .ended)
+            #expect(door.lets(mine) && door.renews(mine) != nil)
+        }
+    }
+
+    @Test func `logins of an earlier version, and of accounts not heard of yet, go on`() {
+        let door = Door()
+        _ = door.learnsPassword(salt: 1)
+        #expect(door.lets(claims()))
+        #expect(Door().lets(door.logsIn(atS: noonS)))
     }
 }

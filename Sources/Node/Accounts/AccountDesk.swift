@@ -240,18 +240,23 @@ enum LoginForm: UInt8 {
     }
 
     /// Reports whether the store has written an account from `nextToStore` or refused it.
-    /// `nextAnswer` then returns the answers that depend on it.
+    /// `nextAnswer` then returns the answers that depend on it. Returns the account if it is new or
+    /// has a new secret.
+    @discardableResult
     mutating func storeEnded(
         _ number: UInt64, isStored: Bool, nowMs: UInt64, monotonicNs: UInt64
-    ) {
-        if stepEnded(number, isStored: isStored, nowMs: nowMs) { return }
-        logins.stored(number, isStored: isStored, nowNs: monotonicNs)
+    ) -> Account? {
+        if stepEnded(number, isStored: isStored, nowMs: nowMs) { return nil }
+        let account = logins.stored(number, isStored: isStored, nowNs: monotonicNs)
+        if let account { settings.shared.ends.adopt(account) }
         startHash(nowMs: nowMs, nowNs: monotonicNs)
+        return account
     }
 
     /// Adds an account that is in the store already: at start, or after a change elsewhere.
     mutating func adopt(_ account: Account) {
         logins.adopt(account)
+        settings.shared.ends.adopt(account)
         settings.shared.keys.admit(account.id, account.state == .active)
     }
 
@@ -303,7 +308,7 @@ enum LoginForm: UInt8 {
         case .created(_, let name) where form == .signup:
             logins.account(named: name).map { .signedUp($0) } ?? .busy
         case .accepted(let id, let name) where form == .session:
-            .opened(tokens(for: id, name, login: Randomness.identifier(), nowMs: nowMs))
+            .opened(tokens(for: id, name, login: newLogin(of: id), nowMs: nowMs))
         case .created(let id, let name): .created(token: token(for: id, name, nowMs: nowMs))
         case .accepted(let id, let name): .accepted(token: token(for: id, name, nowMs: nowMs))
         case .changed(let id, let name): .changed(token: token(for: id, name, nowMs: nowMs))
@@ -324,8 +329,13 @@ enum LoginForm: UInt8 {
     /// How long a login stays renewable after its last renewal.
     static let refreshLifetimeS: UInt64 = 30 * 86_400
 
+    private func newLogin(of user: Identifier) -> Identifier {
+        let random = Randomness.identifier()
+        return settings.shared.ends.read { $0.newLogin(of: user, random: random) }
+    }
+
     private func token(
-        for id: Identifier, _ name: UserName, login: Identifier = Randomness.identifier(),
+        for id: Identifier, _ name: UserName, login: Identifier? = nil,
         use: TokenUse = .access, token: Identifier = Randomness.identifier(), nowMs: UInt64
     ) -> [UInt8] {
         let nowS = settings.shared.ends.read { $0.issueTimeS(for: id, nowS: nowMs / 1000) }
@@ -333,7 +343,7 @@ enum LoginForm: UInt8 {
         return signer.sign(
             Claims(
                 subject: id, name: name, expiresAtS: nowS + lifetimeS, issuedAtS: nowS,
-                token: token, login: login, use: use))
+                token: token, login: login ?? newLogin(of: id), use: use))
     }
 
     /// Makes an access token, and a refresh token whose `jti` is `next`.

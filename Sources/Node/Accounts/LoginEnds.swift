@@ -8,6 +8,8 @@ enum EarlyEnd: Hashable {
     case login(UInt64)
     /// All credentials of a user.
     case user(Identifier)
+    /// A user has a new password. For the shards this is like `user`, but no record is stored.
+    case password(Identifier)
     /// One of the keys in `--token-keys` was withdrawn. The node does not track which key signed
     /// which token, so all application tokens are verified again.
     case applicationKey
@@ -25,7 +27,7 @@ struct EarlyEnds {
     mutating func add(_ end: EarlyEnd) {
         switch end {
         case .login(let login): logins.insert(login)
-        case .user(let user): users.insert(user)
+        case .user(let user), .password(let user): users.insert(user)
         case .applicationKey: hasApplicationKey = true
         case .everybody: isOfEverybody = true
         }
@@ -78,6 +80,13 @@ final class LoginEnds: Sendable {
             case .renewed: break
             }
             return state.ended.apply(end, nowS: nowS)
+        }
+    }
+
+    /// Ends the logins that were made with another password than the account has now.
+    func adopt(_ account: Account) {
+        state.withLock { state in
+            if state.ended.adopt(account) { note(.password(account.id), .user(account.id), &state) }
         }
     }
 

@@ -301,12 +301,20 @@ extension Shard {
         let needless = unsafe desk.pointee.needless.removeValue(forKey: serial) ?? []
         if status == .created { accounts.needlessLogins += needless }
         removeNeedlessLogins()
-        unsafe desk.pointee.storeEnded(
+        let account = unsafe desk.pointee.storeEnded(
             serial, isStored: status == .created, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
+        if let account { announce(account) }
         readLogins()
         // Storing one record may produce another: disabling a user revokes all their logins.
         storeAccounts()
+    }
+
+    /// Makes a stored account known to all shards. Its records show its name, wherever they were
+    /// written, and the streams that were opened with a former password end.
+    mutating func announce(_ account: Account) {
+        store.owners.name(account)
+        if accounts.authenticator.hasEnds { unsafe state.pointee.wakeAll() }
     }
 
     /// The records that `end` replaces are deleted in the next turn.

@@ -49,10 +49,7 @@ struct AccountMirror {
             let (table, id, json) = (row[0], row[1], Array(row[2].utf8))
             if table == "accounts" {
                 if let account = unsafe Account(encoded: json.span.bytes) {
-                    // Records show their owner's name.
-                    _ = unsafe Array(account.name.text.utf8).withUnsafeBytes {
-                        unsafe owners.number(adding: account.id, name: $0)
-                    }
+                    owners.name(account)
                     accounts.append(account)
                     continue
                 }

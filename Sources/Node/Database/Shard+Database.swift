@@ -59,6 +59,7 @@ extension Shard {
         for account in changed {
             let former = unsafe desk.pointee.logins.account(named: account.name)
             unsafe desk.pointee.adopt(account)
+            announce(account)
             guard account.state != .active, account.state != former?.state else { continue }
             unsafe desk.pointee.end(
                 nil, of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,

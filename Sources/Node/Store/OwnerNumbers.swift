@@ -207,3 +207,12 @@ import Synchronization
         unsafe UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount)
     }
 }
+
+extension OwnerNumbers {
+    /// Lets the records of an account show its name.
+    func name(_ account: Account) {
+        var name: [UInt8] = []
+        account.name.append(to: &name)
+        _ = unsafe name.withUnsafeBytes { unsafe number(adding: account.id, name: $0) }
+    }
+}
