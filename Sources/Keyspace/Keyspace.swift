@@ -87,7 +87,7 @@ public struct Keyspace: ~Copyable {
         var isKept = false
     }
 
-    let settings: Settings
+    var settings: Settings
     public let hashing: KeyHash
     let records: RecordSpace
     var pages: Pages
@@ -135,7 +135,7 @@ public struct Keyspace: ~Copyable {
     /// The age of records is measured by this counter; see `evictOne`.
     var recency: UInt8 = 0
     var bytesSinceRecency = 0
-    let tracksRecency: Bool
+    var tracksRecency: Bool
     var random: UInt64
     /// The scratch buffer for editing small collections.
     var members = MemberBuffer()

@@ -200,6 +200,12 @@ extension Keyspace {
 
     // MARK: Eviction
 
+    /// Changes what happens at the memory limit. Uses of records count only while it is `lru`.
+    public mutating func use(_ eviction: Eviction) {
+        settings.eviction = eviction
+        tracksRecency = eviction == .lru
+    }
+
     /// Turns a table's protection from eviction on or off.
     public mutating func keep(_ table: TableNumber, _ isKept: Bool) {
         if isKept { open(table) }

@@ -71,7 +71,8 @@ extension Option {
             "eviction", .node, .choice { $0.eviction = $1 }, default: .value("none"),
             brief: "Whether a full node deletes unused records.",
             doc: "What happens at --max-memory: with none, writes get 507 or -OOM and reads go "
-                + "on; with lru, the records that were not used for the longest time are deleted."),
+                + "on; with lru, the records that were not used for the longest time are deleted."
+                + sharedNote),
         Option(
             "max-value", .node, .size(1...(512 << 20)) { $0.valueBytesMax = $1 },
             default: .value("8MiB"), doc: "The longest value, and request body; 413 over it."),

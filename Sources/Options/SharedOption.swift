@@ -10,6 +10,7 @@ public enum SharedOption: String, Sendable, CaseIterable {
     case tokenIssuer = "token-issuer"
     case tokenAudience = "token-audience"
     case minorityWrites = "minority-writes"
+    case eviction
 
     /// The values that `CONFIG SET` takes; empty if the option cannot change while a node runs.
     public var choices: [String] {
@@ -19,6 +20,7 @@ public enum SharedOption: String, Sendable, CaseIterable {
         case .signup: SignupChoice.allCases.map(\.rawValue)
         case .scripts: ScriptsChoice.allCases.map(\.rawValue)
         case .minorityWrites: ["yes", "no"]
+        case .eviction: EvictionChoice.allCases.map(\.rawValue)
         case .consistency, .tokenKeys, .tokenIssuer, .tokenAudience: []
         }
     }
@@ -46,6 +48,7 @@ extension Configuration {
         case .tokenIssuer: tokenIssuer
         case .tokenAudience: tokenAudience
         case .minorityWrites: minorityWrites ? "yes" : "no"
+        case .eviction: eviction.rawValue
         }
     }
 

@@ -23,7 +23,7 @@ import Testing
         let ready = expect(200, try alice.get("/ready"))
         #expect(ready.json?["memory"]?.string?.contains("--max-memory") == true, "\(ready.text)")
         let said = server.logLines.filter { $0.contains("memory limit") }
-        #expect(said.count == 1 && said[0].contains("--eviction lru"), "\(said)")
+        #expect(said.count == 1 && said[0].contains("eviction lru"), "\(said)")
         // A turn's figures are published at its end.
         let isCounted = try becomes {
             let memory = try alice.get("/metrics").json?["memory"]

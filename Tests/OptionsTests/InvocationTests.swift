@@ -30,7 +30,7 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         let rules = [
             "--consistency strong", "--table-read owner", "--table-write admin", "--signup open",
             "--scripts everyone", "--token-keys https://example.com/keys", "--token-issuer a b",
-            "--token-audience c",
+            "--token-audience c", "--minority-writes yes", "--eviction none",
         ]
         var node = try configuration(["--signup", "open"])
         #expect(node.takeOver(["--signup closed"] + rules) == nil)
@@ -41,6 +41,8 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         (["--table-read", "public"], "--table-read owner", "leave out --table-read"),
         (["--token-keys", "keys.pem"], "no --token-keys", "leave out --token-keys"),
         (["--eviction", "lru"], "--consistency strong", "--eviction"),
+        (["--eviction", "lru"], "--eviction none", "leave out --eviction"),
+        (["--minority-writes"], "--minority-writes no", "leave out --minority-writes"),
         ([], "--table-read friends", "does not know"),
     ])
     func `a conflict with the cluster names the option`(
@@ -55,6 +57,12 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         let rules = node.rules(restartingWith: ["--table-read public", "--signup open"])
         #expect(node.takeOver(rules) == nil)
         #expect(node[.tableRead] == "owner" && node[.signup] == nil)
+    }
+
+    @Test func `a cluster that was saved without a rule for eviction keeps its flags`() throws {
+        var node = try configuration(["--eviction", "lru"])
+        #expect(node.takeOver(node.rules(restartingWith: ["no --token-keys"])) == nil)
+        #expect(node.eviction == .lru)
     }
 
     @Test func `a restart changes the token options, and no others`() throws {

@@ -49,6 +49,8 @@ import Keyspace
     var isNew = false
     /// The changes that are being recorded come from another node.
     var isMerging = false
+    /// The record being merged is another node's eviction, which says nothing of this one's memory.
+    var isMergingEviction = false
 
     /// This turn's changes.
     var changes: [Entry] = []

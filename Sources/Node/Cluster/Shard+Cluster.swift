@@ -186,6 +186,8 @@ extension Shard {
         store.peers.isMerging = true
         defer { store.peers.isMerging = false }
         if record.kind == .evicted {
+            store.peers.isMergingEviction = true
+            defer { store.peers.isMergingEviction = false }
             store.keyspace.evict(key, upTo: record.stamp)
             if store.keyspace.changeCount > 0 { recordChanges() }
             return
@@ -297,11 +299,7 @@ extension Shard {
         for encoded in accounts {
             guard let account = unsafe Account(encoded: encoded.span.bytes) else { continue }
             unsafe desk.pointee.adopt(account)
-            var name: [UInt8] = []
-            account.name.append(to: &name)
-            _ = unsafe name.withUnsafeBytes {
-                unsafe store.owners.number(adding: account.id, name: $0)
-            }
+            announce(account)
         }
     }
 

@@ -45,7 +45,7 @@ struct Loading {
     let directory: String
     let policy: FsyncPolicy
     let shardCount: Int
-    let keyspace: Keyspace.Settings
+    var keyspace: Keyspace.Settings
     let registry: TableRegistry
     let owners: OwnerNumbers
     let contentTypes: ContentTypes
@@ -72,14 +72,21 @@ struct Loading {
                 ("bytes", cut.bytes))
         }
         var loaders = unsafe try read(recovery, verdicts)
-        // Strong tables are known only after a full pass. A second pass does not evict from them.
-        if unsafe loaders.contains(where: { unsafe $0.pointee.mayHaveEvictedStrong() }) {
+        // Strong tables and the result of `CONFIG SET eviction` are known only after a full pass. A
+        // second pass does not evict what they protect.
+        var second = self
+        for rule in unsafe loaders.flatMap({ unsafe $0.pointee.rules }) {
+            if rule == SharedOption.eviction.rule("lru") { second.keyspace.eviction = .lru }
+            if rule == SharedOption.eviction.rule("none") { second.keyspace.eviction = .none }
+        }
+        let evicts = second.keyspace.eviction == .lru
+        if unsafe loaders.contains(where: { unsafe $0.pointee.mayHaveLost(ifEvicting: evicts) }) {
             while let loader = unsafe loaders.popLast() {
                 unsafe loader.pointee.keyspace.releaseQuota()
                 unsafe loader.deinitialize(count: 1)
                 unsafe loader.deallocate()
             }
-            unsafe loaders = try read(recovery, verdicts)
+            unsafe loaders = try second.read(recovery, verdicts)
         }
         let stamp = max(stampMin, verdicts.joined().map(\.stampMax).max() ?? stampMin)
         var accounts: [Account] = []
@@ -98,13 +105,13 @@ struct Loading {
             unsafe libraries += loader.pointee.libraries
             unsafe rules += loader.pointee.rules
         }
-        if excess > 0, keyspace.eviction == .none {
+        if excess > 0, !evicts {
             log.warn(
                 "the records take more than --max-memory", ("excess_bytes", excess),
                 (
                     "hint",
-                    "writes are refused: delete records, or start with a higher --max-memory or "
-                        + "with --eviction lru"
+                    "writes are refused: delete records, start with a higher --max-memory, or "
+                        + "send CONFIG SET eviction lru"
                 ))
         }
         let (writers, manifest, epoch) = unsafe try beginRun(recovery, verdicts)
@@ -344,7 +351,10 @@ struct Loading {
         return (0..<TableNumber(tables.count)).filter { tables[$0].consistency == .strong }
     }
 
-    mutating func mayHaveEvictedStrong() -> Bool { hasEvicted && !strongTables().isEmpty }
+    /// Whether loading may have evicted records that must stay.
+    mutating func mayHaveLost(ifEvicting evicts: Bool) -> Bool {
+        hasEvicted && !(evicts && strongTables().isEmpty)
+    }
 
     mutating func take(_ record: borrowing LogRecord, at nowMs: Int64) {
         guard failure == nil, let key = key(of: record) else { return }
@@ -427,11 +437,8 @@ struct Loading {
                 return
             }
             loader.accounts.append(account)
-            var name: [UInt8] = []
-            account.name.append(to: &name)
-            _ = unsafe name.withUnsafeBytes {
-                unsafe loader.owners.number(adding: account.id, name: $0)
-            }
+            loader.owners.name(account)
+            loader.credentials.ends.adopt(account)
         }
         unsafe forEach(ReservedTable.owners, at: nowMs) { loader, key, value in
             guard let id = unsafe Identifier(key.bytes), value.count > 2 else { return }

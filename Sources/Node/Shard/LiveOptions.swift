@@ -15,9 +15,11 @@ final class LiveOptions: Sendable {
 
     private let values = Guarded(Values())
     private let areScriptsOpen = Atomic(false)
+    private let isEvicting = Atomic(false)
 
     var current: Configuration { values.withLock { $0.configuration } }
     var everybodyRunsScripts: Bool { areScriptsOpen.load(ordering: .relaxed) }
+    var evicts: Bool { isEvicting.load(ordering: .relaxed) }
 
     func signup(isLocalMode: Bool) -> Signup {
         switch values.withLock({ $0.configuration.signup }) {
@@ -48,7 +50,9 @@ final class LiveOptions: Sendable {
     private func enforce(_ configuration: Configuration, _ registry: TableRegistry) {
         let isOpen = configuration.scripts == .everyone && ScriptMachine.timerRefusal == nil
         areScriptsOpen.store(isOpen, ordering: .relaxed)
-        registry.inherit(Self.inheritedRules(configuration))
+        let evicts = configuration.eviction == .lru
+        let isNew = isEvicting.exchange(evicts, ordering: .relaxed) != evicts
+        registry.inherit(Self.inheritedRules(configuration), notifiesAnyway: isNew)
     }
 
     /// The rules of tables that have none of their own.

@@ -13,7 +13,7 @@ import Wire
 /// sends the output that was gathered.
 @safe struct Shard: ~Copyable {
     let number: Int
-    let settings: ShardSettings
+    var settings: ShardSettings
     /// The state that all shards share.
     let state: UnsafeMutablePointer<NodeState>
     let log: Log

@@ -43,6 +43,7 @@ import Wire
     /// Whether there is an `ADMIN_PASSWORD`.
     var hasAdmin = false
     var memoryBytesMax = 0
+    /// The only setting that changes while the shard runs.
     var evicts = false
     /// `--consistency strong`.
     var isStrongByDefault = false

@@ -50,6 +50,8 @@ public enum Node {
             directory: directory.path, log: log)
         let cluster = try door.enter()
         configuration = door.configuration
+        // Loading needs this option. A conflict is reported later: CONFIG SET may have settled it.
+        _ = configuration.takeOver(door.savedRules, of: [.eviction])
         var keyspace = try keyspaceSettings(
             configuration, shardCount: shardCount, seed: KeyspaceSeed.open(directory.path))
         if let cluster { keyspace.share(as: cluster.origin) }

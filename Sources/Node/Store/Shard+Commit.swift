@@ -67,7 +67,7 @@ extension Shard {
         }
         if change.kind == .evicted {
             figures.tally.evicted &+= 1
-            reachMemoryLimit(for: 0)
+            if !store.peers.isMergingEviction { reachMemoryLimit(for: 0) }
         }
         var record = logRecord(of: change)
         if change.position == store.keyspace.spliced.position {

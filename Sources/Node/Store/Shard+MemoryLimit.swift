@@ -24,8 +24,8 @@ extension Shard {
                 "memory limit reached", limit,
                 (
                     "hint",
-                    "writes are refused: delete records, or start with a higher --max-memory or "
-                        + "with --eviction lru"
+                    "writes are refused: delete records, start with a higher --max-memory, or "
+                        + "send CONFIG SET eviction lru"
                 ))
         }
     }

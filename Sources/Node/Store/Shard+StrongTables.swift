@@ -11,9 +11,11 @@ extension Shard {
         return settings.isStrongByDefault && table >= ReservedTable.count ? .strong : .eventual
     }
 
-    /// Called when the settings of tables have changed.
+    /// Called when the settings of tables have changed, or `--eviction`, which spares strong tables.
     @inline(never)
     mutating func noteStrongTables() {
+        settings.evicts = unsafe state.pointee.options.evicts
+        store.keyspace.use(settings.evicts ? .lru : .none)
         store.hasStrongTables = settings.isStrongByDefault
         for table in 0..<TableNumber(store.tables.count) {
             let isStrong = consistency(of: table) == .strong

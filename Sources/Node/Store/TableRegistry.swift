@@ -133,10 +133,11 @@ import Synchronization
         }
     }
 
-    /// Changes the rules of all tables that have none of their own.
-    func inherit(_ rules: TableRules) {
+    /// Changes the rules of all tables that have none of their own. With `notifiesAnyway`, the
+    /// shards review their settings even if the rules stay the same.
+    func inherit(_ rules: TableRules, notifiesAnyway: Bool = false) {
         known.withLock { known in
-            guard rules != known.tables.inherited else { return }
+            guard rules != known.tables.inherited || notifiesAnyway else { return }
             known.tables.inherited = rules
             for number in 0..<TableNumber(known.tables.count) {
                 let info = known.tables[number]

@@ -24,15 +24,23 @@ extension Shard {
         let name = unsafe String(decoding: words[2], as: UTF8.self).lowercased()
         guard let option = SharedOption(rawValue: name) else { return nil }
         let value = unsafe String(decoding: words[3], as: UTF8.self).lowercased()
+        if wouldEvictStrong(option, value) { return nil }
         return option.choices.firstIndex(of: value).map {
             OptionChange(option: option, choice: UInt8($0))
         }
+    }
+
+    private func wouldEvictStrong(_ option: SharedOption, _ value: String) -> Bool {
+        settings.isStrongByDefault && option == .eviction && value.lowercased() == "lru"
     }
 
     /// Why a CONFIG SET that did not reach `changeOption` cannot set this value.
     func optionRefusal(_ option: SharedOption, _ value: String) -> String {
         if option == .consistency {
             return "it is fixed at the first start; PUT /TABLE makes one empty table strong"
+        }
+        if wouldEvictStrong(option, value) {
+            return "strong tables are never evicted, and --consistency strong is in force"
         }
         guard option.canChange else {
             return "a node reads it at its start: restart each node once with all --token-* flags"
@@ -95,6 +103,7 @@ extension Shard {
     mutating func enforce(_ option: SharedOption, _ value: String, at stamp: Stamp) {
         unsafe state.pointee.options.set(option, to: value, at: stamp, store.registry)
         store.registry.update(&store.tables)
+        noteStrongTables()
         unsafe state.pointee.wakeAll()
         log.info("option", ("name", option.rawValue), ("value", value))
     }
