@@ -22,6 +22,12 @@ public struct Membership: Equatable, Sendable {
             self.engineAddress = engineAddress
             self.engineName = engineName
         }
+
+        /// Whether both describe one member. A recreated engine's name has a suffix after `+`.
+        public func isSame(as other: Member) -> Bool {
+            origin == other.origin
+                && engineName.prefix { $0 != "+" } == other.engineName.prefix { $0 != "+" }
+        }
     }
 
     /// The origin of a removed member, and the time of removal. The origin is not reused until
@@ -77,18 +83,21 @@ public struct Membership: Equatable, Sendable {
         return true
     }
 
+    /// Takes over a member's addresses, and returns whether they were new. `number` stays.
+    public mutating func move(_ member: Member) -> Bool {
+        guard let place = members.firstIndex(where: member.isSame) else { return false }
+        let before = members[place]
+        members[place].address = member.address
+        members[place].engineAddress = member.engineAddress
+        return members[place] != before
+    }
+
     public var packed: [UInt8] {
         var packer = Packer()
         packer.put(Batch.format)
         packer.put(number)
         packer.put(UInt32(members.count))
-        for member in members {
-            packer.put(member.origin)
-            packer.put(member.nodeID)
-            packer.put(member.address)
-            packer.put(member.engineAddress)
-            packer.put(member.engineName)
-        }
+        for member in members { packer.put(member) }
         packer.put(UInt32(former.count))
         for one in former {
             packer.put(one.origin)
@@ -101,16 +110,28 @@ public struct Membership: Equatable, Sendable {
         var from = Unpacker(bytes)
         guard from.take(UInt8.self) == Batch.format else { return nil }
         number = from.take(UInt64.self)
-        for _ in 0..<from.takeCount(bytesMin: 17) {
-            members.append(
-                Member(
-                    origin: from.take(Origin.self), nodeID: from.takeText(),
-                    address: from.takeText(), engineAddress: from.takeText(),
-                    engineName: from.takeText()))
-        }
+        for _ in 0..<from.takeCount(bytesMin: 17) { members.append(from.takeMember()) }
         for _ in 0..<from.takeCount(bytesMin: 9) {
             former.append(Former(origin: from.take(Origin.self), sinceMs: from.take(Int64.self)))
         }
         guard from.isWhole else { return nil }
+    }
+}
+
+extension Packer {
+    public mutating func put(_ member: Membership.Member) {
+        put(member.origin)
+        put(member.nodeID)
+        put(member.address)
+        put(member.engineAddress)
+        put(member.engineName)
+    }
+}
+
+extension Unpacker {
+    public mutating func takeMember() -> Membership.Member {
+        Membership.Member(
+            origin: take(Origin.self), nodeID: takeText(), address: takeText(),
+            engineAddress: takeText(), engineName: takeText())
     }
 }

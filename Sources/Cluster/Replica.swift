@@ -142,6 +142,9 @@ public struct Replica: Sendable {
     private var appendDueMs: Int64 = 0
     /// No batch of an earlier epoch can reach `E` any more, and all that reached it have been read.
     public private(set) var isFenced = false
+    /// Another process has written this node's chain, in this epoch or a later one. So this node
+    /// runs on a backup or a clone, and the host must stop it.
+    public private(set) var isCopy = false
 
     /// Records that others may lack go into this node's chain again, as the host reads them.
     private enum Relay: Equatable {
@@ -561,7 +564,11 @@ public struct Replica: Sendable {
         _ messages: [(sequence: UInt64, batch: Batch)], _ records: inout some Records
     ) {
         for (sequence, batch) in messages where sequence > lastSequence {
-            if batch.epoch == epoch {
+            if batch.epoch >= epoch {
+                guard batch == inFlight else {
+                    isCopy = true
+                    return
+                }
                 wasStored(batch, sequence, &records)
                 continue
             }

@@ -23,6 +23,7 @@ enum EngineConfiguration {
             max_payload: \(messageBytesMax)
             max_pending: \(8 * messageBytesMax)
             jetstream {
+                enabled: \(!settings.isTrial)
                 store_dir: \(quoted(folder + "/streams"))
                 max_memory_store: 67108864
                 max_file_store: \(settings.storedBytesMax)
@@ -52,7 +53,7 @@ enum EngineConfiguration {
             accounts {
                 SYSTEM { users: [ { user: \(systemUser), password: "\(keys.systemPassword)" } ] }
                 NEEDLETAIL {
-                    jetstream: enabled
+                    jetstream: \(settings.isTrial ? "disabled" : "enabled")
                     users: [ { user: \(user), password: "\(keys.accountPassword)" } ]
                 }
             }
@@ -92,7 +93,7 @@ enum EngineConfiguration {
     }
 
     /// `[::1]:6660` has the host `::1`.
-    private static func host(of address: String) -> String {
+    static func host(of address: String) -> String {
         let host = address.prefix(upTo: address.lastIndex(of: ":") ?? address.endIndex)
         return String(host.drop { $0 == "[" }.prefix { $0 != "]" })
     }

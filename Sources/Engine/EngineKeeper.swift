@@ -26,6 +26,8 @@ public final class EngineKeeper {
         public var memoryBytes = 64 << 20
         /// At this size of its streams the engine refuses appends.
         public var storedBytesMax = 4 << 30
+        /// The engine has no streams. See ``EngineTrial``.
+        var isTrial = false
 
         public init(
             binary: EngineBinary, directory: String, nodeName: String, clusterID: String,
@@ -165,7 +167,7 @@ public final class EngineKeeper {
 
     /// Asks a process to end, waits, and finally kills it.
     private func end(_ id: Int32, isOver: () -> Bool) {
-        kill(id, SIGTERM)
+        kill(id, settings.isTrial ? SIGKILL : SIGTERM)
         for _ in 0..<(Self.stopWaitMs / 10) {
             if isOver() { return }
             usleep(10_000)
@@ -288,8 +290,11 @@ public final class EngineKeeper {
     }
 
     /// Sets the addresses of the other members' engines. A running engine connects to them at once.
-    public func change(routes: [String]) {
-        guard routes != settings.routes else { return }
+    /// `advertise` is this engine's new address, if it has one.
+    public func change(routes: [String], advertise: String? = nil) {
+        let advertise = advertise ?? settings.advertise
+        guard routes != settings.routes || advertise != settings.advertise else { return }
+        settings.advertise = advertise
         settings.routes = routes
         guard isRunning, (try? writeConfiguration()) != nil else { return }
         kill(child, SIGHUP)
@@ -356,6 +361,9 @@ public final class EngineKeeper {
         }
         FileBytes.removeAll(below: folder + "/streams")
     }
+
+    /// Deletes the files of an engine that does not run.
+    public static func wipe(directory: String) { FileBytes.removeAll(below: directory + "/engine") }
 
     /// Saves the engine's current and former names. False: they may not be on the disk.
     @discardableResult

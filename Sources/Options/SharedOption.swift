@@ -55,14 +55,14 @@ extension Configuration {
     public var sharedRules: [String] { SharedOption.allCases.map { $0.rule(self[$0]) } }
 
     /// The rules that a member keeps when it restarts. Its `--token-*` flags replace the saved ones,
-    /// because no command changes those.
-    public func rules(restartingWith saved: [String]) -> [String] {
+    /// because no command changes those. On the last survivor of a cluster, all flags do.
+    public func rules(restartingWith saved: [String], isAlone: Bool = false) -> [String] {
         // Earlier releases did not save `--token-keys`, and used the flags given at each start.
         let isOutdated = !saved.contains(where: SharedOption.tokenKeys.isSet)
         var rules = saved
-        for option in SharedOption.allCases where option != .consistency {
+        for option in SharedOption.allCases where option != .consistency || isAlone {
             let rule = option.rule(self[option])
-            let isReplaced = !option.canChange && sources[option.rawValue] != nil
+            let isReplaced = (isAlone || !option.canChange) && sources[option.rawValue] != nil
             guard isOutdated || isReplaced, !rules.contains(rule) else { continue }
             rules.removeAll(where: option.isSet)
             rules.append(rule)

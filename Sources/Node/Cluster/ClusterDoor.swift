@@ -17,6 +17,8 @@ struct ClusterDoor {
     /// The rules in the cluster's file. CONFIG SET may have overridden some, so those are checked
     /// after loading.
     private(set) var savedRules: [String] = []
+    /// The file of a cluster's last survivor, which runs as a single node.
+    private(set) var alone: ClusterFile?
     private let nodeID: String
     private let bound: SocketAddress
     private let directory: String
@@ -47,13 +49,20 @@ struct ClusterDoor {
     /// Returns the node's cluster. A node without one first joins the configured cluster, if any.
     mutating func enter() throws(SystemError) -> ClusterFile? {
         var known = try ClusterFile.read(directory)
-        if let saved = known?.rules, case let rules = configuration.rules(restartingWith: saved),
+        if let refusal = known?.refusal, !refusal.isEmpty {
+            throw SystemError("open \(directory)", ESTALE, hint: refusal)
+        }
+        let isAlone = known?.isAlone == true
+        if let saved = known?.rules,
+            case let rules = configuration.rules(restartingWith: saved, isAlone: isAlone),
             rules != saved
         {
             known?.rules = rules
             unsaved = known
         }
-        let cluster = try rejoinOrJoin(known)
+        // The last survivor ignores its former join address.
+        if isAlone { alone = known }
+        let cluster = isAlone ? nil : try rejoinOrJoin(known)
         savedRules = (cluster ?? known)?.rules ?? []
         let fixed = SharedOption.allCases.filter { !$0.canChange }
         if let conflict = configuration.takeOver(savedRules, of: fixed) {
@@ -109,7 +118,8 @@ struct ClusterDoor {
         }
         let keys = deriveKeys(from: secret)
         let joining = Joining(
-            member: member, objection: objection, keys: keys, directory: directory, log: log)
+            member: member, objection: objection, keys: keys, directory: directory, log: log,
+            engine: engine, engineListen: engineListen)
         let name = Randomness.identifier().text
         return try joining.join { local in
             let host = advertisedHost(local)
@@ -133,21 +143,24 @@ struct ClusterDoor {
     ) throws(SystemError) {
         try unsaved?.write(directory)
         guard let secret = configuration.clusterSecret else { return }
-        let me = cluster.flatMap { $0.membership[$0.origin] }
-        let host = advertisedHost(nil)
-        let settings = ClusterSettings(
-            directory: directory, nodeID: nodeID,
-            address: me?.address ?? address(host),
-            engineListen: Self.text(Self.host(of: bound), enginePort),
-            engineAddress: me?.engineAddress ?? Self.text(host, enginePort),
+        let saved = cluster.flatMap { $0.membership[$0.origin] }.flatMap { Address($0.address) }
+        let isOpen = configuration.listen.isUnspecified && configuration.advertise == nil
+        let host = isOpen ? saved?.host ?? advertisedHost(nil) : advertisedHost(nil)
+        var settings = ClusterSettings(
+            directory: directory, nodeID: nodeID, address: address(host),
+            engineListen: engineListen, engineAddress: Self.text(host, enginePort),
             engine: engine, signingKey: signingKey,
             rules: { [engineRule] in [engineRule] + options.current.sharedRules },
             takesMinorityWrites: { options.current.minorityWrites },
             silenceMaxMs: Int64(configuration.silenceMaxMs),
             heartbeatMs: Int64(configuration.memberHeartbeatMs))
-        exchange.allow { [log, keys] in
+        settings.join = configuration.join.map { "\($0)" }
+        settings.seeksHost = isOpen && saved != nil && !Self.isLocal(host)
+        settings.alone = alone
+        exchange.allow { [log, keys, settings] in
             let keys = keys ?? ClusterKeys(secret: secret.exposed)
-            ClusterThread(settings, keys, exchange, cluster, log).run()
+            var thread = ClusterThread(settings, keys, exchange, cluster, log)
+            while thread.run() { thread = ClusterThread(thread.settings, keys, exchange, nil, log) }
         }
         if cluster != nil { _ = exchange.start() }
     }
@@ -186,6 +199,22 @@ struct ClusterDoor {
         }
         return address
     }
+
+    static func moved(_ address: String, to host: String) -> String {
+        text(host, Int(Address(address)?.port ?? 0))
+    }
+
+    /// Whether this machine still has the address.
+    private static func isLocal(_ host: String) -> Bool {
+        do throws(SystemError) {
+            _ = try Listener.listen(on: .resolve(host: host, port: 0))
+            return true
+        } catch {
+            return false
+        }
+    }
+
+    private var engineListen: String { Self.text(Self.host(of: bound), enginePort) }
 
     /// The node's port plus 10,000, or a lower port if that sum is out of range.
     private var enginePort: Int {

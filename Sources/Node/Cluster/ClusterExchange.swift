@@ -54,6 +54,8 @@ import Synchronization
         case findRecords(TableNumber, number: UInt64, asker: Int)
         /// A member has joined, left, died or returned.
         case topology
+        /// The node is a single node again. Nothing waits for the cluster any longer.
+        case alone
     }
 
     enum ForThread: Sendable {
@@ -103,7 +105,7 @@ import Synchronization
     let agreedStamp = Atomic<UInt64>(0)
     /// The cluster state that this node reports; nil if the node is alone.
     let view: Guarded<ClusterView?>
-    /// The other members have removed this one, so the node is stopping.
+    /// The node must not take part in its cluster, so it stops with the status 1.
     let isRemoved = Atomic(false)
 
     /// The node has joined a cluster and has no data yet, so clients must wait from startup.

@@ -43,6 +43,13 @@ struct ClusterFile: Equatable {
     var isRegrouping = false
     /// The cluster's options. Records of CONFIG SET override them.
     var rules: [String] = []
+    /// Identifies the directory's lock file, and so shows a copy of the directory. Empty: not known.
+    var lock = ""
+    /// Why this directory must not start again, and the cure; empty if it may.
+    var refusal = ""
+    /// The node is the last survivor and runs as a single node. It keeps the key and the options,
+    /// and tells former members of their removal.
+    var isAlone = false
 
     // MARK: Starting again
 
@@ -89,6 +96,9 @@ struct ClusterFile: Equatable {
         packer.put(agreedStamp)
         packer.put(isRegrouping)
         packer.put(texts: rules)
+        packer.put(lock)
+        packer.put(refusal)
+        packer.put(isAlone)
         return Self.signature + packer.bytes
     }
 
@@ -124,6 +134,11 @@ struct ClusterFile: Equatable {
             isRegrouping = from.takeFlag()
         }
         if from.left > 0 { rules = from.takeTexts() }
+        if from.left > 0 {
+            lock = from.takeText()
+            refusal = from.takeText()
+            isAlone = from.takeFlag()
+        }
         guard from.isWhole, from.left == 0, origin > 0 else { return nil }
     }
 

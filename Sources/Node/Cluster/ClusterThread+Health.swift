@@ -14,6 +14,7 @@ struct MemberHealth {
     /// What the shards and the log were last told.
     var block: WriteBlock?
     var hadMajority = true
+    var hasNamedAbsent = false
     var lostCount: UInt64 = 0
     var lostDueMs: Int64 = 0
 }
@@ -116,15 +117,21 @@ extension ClusterThread {
             ("hint", "start it, or remove it with CLUSTER FORGET \(member.nodeID)"))
     }
 
-    /// Warns of the members that have not answered since this node's start.
-    func warnOfAbsentMembers() {
+    /// `hasHeardAll`: the members have had the time to answer since this node's start.
+    func warn(hasHeardAll: Bool) {
+        if hasHeardAll, !health.hasNamedAbsent { warnOfAbsentMembers() }
+        warnOfLosses()
+    }
+
+    private func warnOfAbsentMembers() {
+        health.hasNamedAbsent = true
         for origin in others where heard[origin] == nil && !alive.contains(origin) {
             exchange.sendAll(.silent(origin, sinceMs: wallMs - (nowMs - startedMs)))
             if let member = ledger.next.membership[origin] { warnOfDeath(member) }
         }
     }
 
-    func warnOfLosses() {
+    private func warnOfLosses() {
         if hasMajority != health.hadMajority, hasMajority ? !awaitsContact : true {
             health.hadMajority = hasMajority
             let counts = ("members", "\(living.count + 1) of \(others.count + 1)")

@@ -44,6 +44,14 @@ extension ClusterThread {
             let isHealthy = watch.isHealthy && isConnected
             return reply([isHealthy ? 1 : 0], for: "health \(ledger.next.clusterID)", nonce)
         }
+        if let text = keys.open(sealed, for: "roll call"),
+            let question = RollCall(packed: Array(text.dropFirst(JoinMessages.nonceBytes)))
+        {
+            guard let answer = answer(question, at: call.host) else {
+                return refuse(409, "This node belongs to no cluster")
+            }
+            return reply(answer.packed, for: "roll call", Array(text[..<JoinMessages.nonceBytes]))
+        }
         if let nonce = keys.open(sealed, for: "rules") {
             return reply(JoinMessages.packed(rules: settings.rules()), for: "rules", nonce)
         }
@@ -55,7 +63,7 @@ extension ClusterThread {
         }
         hellos.remove(at: place)
         request.call = call
-        let drift = abs(request.nowMs - nowMs)
+        let drift = abs(request.nowMs - wallMs)
         guard drift <= JoinMessages.clockDriftMaxMs else {
             return answer(
                 request,
@@ -70,7 +78,7 @@ extension ClusterThread {
         join(request)
     }
 
-    private func answer(_ request: JoinRequest, _ answer: JoinAnswer) {
+    func answer(_ request: JoinRequest, _ answer: JoinAnswer) {
         let sealed = keys.seal(answer.packed, for: JoinMessages.purpose("answer", request.nonce))
         exchange.send(
             .answer(ticket: request.call.ticket, status: 200, body: JoinMessages.body(sealed)),
@@ -80,6 +88,9 @@ extension ClusterThread {
     // MARK: Joining
 
     private func join(_ request: JoinRequest) {
+        if calls.startMs != nil {
+            return answer(request, .wait("\(settings.address) waits for the other members"))
+        }
         if replica == nil, ledger.next.origin > 0 {
             return answer(request, .refused("\(settings.address) was removed from its cluster"))
         }
@@ -89,10 +100,11 @@ extension ClusterThread {
         where member.engineName == request.member.engineName {
             return admit(member, request)
         }
+        guard hasMajority else {
+            return answer(request, .wait(whyMembersCannotChange(for: request)))
+        }
         guard isConnected, providedFor > 0 || ledger.next.membersSequence > 0 else {
-            let why =
-                hasMajority ? "the cluster's engine has no leader yet" : whyMembersCannotChange
-            return answer(request, .wait(why))
+            return answer(request, .wait("the cluster's engine has no leader yet"))
         }
         guard regrouping == nil, !ledger.next.isRegrouping else {
             return answer(request, .wait("the members regroup after CLUSTER FORGET with FORCE"))
@@ -104,54 +116,32 @@ extension ClusterThread {
         if let former, members.isAlive(former.origin, at: nowMs) {
             return answer(request, .wait("a living member has the address \(former.address)"))
         }
+        let alive = membership.members.filter { members.isAlive($0.origin, at: nowMs) }
+        if keeper != nil, !alive.allSatisfy({ request.met.contains($0.engineAddress) }) {
+            return answer(request, .meet(clusterID: ledger.next.clusterID, alive))
+        }
         if former != nil || (keeper != nil && !removals.isEmpty) {
-            guard hasMajority else { return answer(request, .wait(whyMembersCannotChange)) }
             if let former {
-                membership.remove(former.origin, at: nowMs)
+                membership.remove(former.origin, at: wallMs)
                 append(membership, for: nil)
             }
             return answer(request, .wait("the cluster is still removing a former member"))
         }
-        guard membership.add(request.member, at: nowMs) != nil else {
+        guard membership.add(request.member, at: wallMs) != nil else {
             return answer(request, .refused("the cluster has 255 members"))
         }
         append(membership, for: request)
     }
 
-    /// Creates a cluster of two nodes for the first join. No other member exists that must agree.
-    private func found(with request: JoinRequest) {
-        do throws(EngineFailure) {
-            try settings.engine.check(directory: settings.directory)
-        } catch {
-            return answer(request, .refused("\(settings.address) cannot: \(error)"))
-        }
-        settings.address = ClusterDoor.reachable(settings.address, at: request.call.host)
-        settings.engineAddress = ClusterDoor.reachable(
-            settings.engineAddress, at: request.call.host)
-        var file = ClusterFile()
-        file.clusterID = Randomness.identifier().text
-        file.signingKey = settings.signingKey
-        file.rules = settings.rules()
-        let me = file.membership.add(
-            Membership.Member(
-                origin: 0, nodeID: settings.nodeID, address: settings.address,
-                engineAddress: settings.engineAddress, engineName: Randomness.identifier().text),
-            at: nowMs)
-        guard let me, let new = file.membership.add(request.member, at: nowMs) else { return }
-        file.origin = me.origin
-        ledger = Ledger(file, shards: exchange.shardCount)
-        catchUp = .done
-        begin()
-        admit(new, request)
-    }
-
-    private func admit(_ member: Membership.Member, _ request: JoinRequest) {
+    func admit(_ member: Membership.Member, _ request: JoinRequest) {
         var file = ClusterFile()
         file.clusterID = ledger.next.clusterID
         file.origin = member.origin
         file.signingKey = ledger.next.signingKey
         file.membership = ledger.next.membership
         file.membersSequence = ledger.next.membersSequence
+        heard[member.origin] = nil
+        admissions.awaited[member.origin] = nowMs + Self.firstWordMs
         log.info("member joins", ("addr", member.address), ("origin", Int(member.origin)))
         answer(request, .joined(file))
     }
@@ -191,17 +181,23 @@ extension ClusterThread {
             if let new = membership.members.last { admit(new, request) }
         case .refused, .unknown:
             readMembers()
-            if let request { answer(request, .wait(whyMembersCannotChange)) }
+            if let request { answer(request, .wait(whyMembersCannotChange(for: request))) }
         }
     }
 
-    private var whyMembersCannotChange: String {
+    private func whyMembersCannotChange(for request: JoinRequest) -> String {
         if hasMajority {
             return "the engines elect a leader, or another node joins at the same time"
         }
-        let dead = Set(others).subtracting(living).sorted()
-            .compactMap { ledger.next.membership[$0]?.address }
-        return "a join needs a majority: start \(dead.joined(separator: ", ")) again"
+        let dead = Set(others).subtracting(living).sorted().compactMap {
+            ledger.next.membership[$0]
+        }
+        let force = "send CLUSTER FORGET \(dead.first?.nodeID ?? "id") FORCE to \(settings.address)"
+        // The member whose address the new node has will not start again.
+        let away = dead.map(\.address).filter { $0 != request.member.address }
+        if away.isEmpty { return "a join needs a majority: to replace the dead member, \(force)" }
+        return "a join needs a majority: start \(away.joined(separator: ", ")) again; "
+            + "if the silent members are gone for good, \(force)"
     }
 
     /// Removes a member that is gone for good. Called repeatedly, because the engine may have no
@@ -210,7 +206,7 @@ extension ClusterThread {
         var membership = ledger.next.membership
         forgotten.removeAll { membership[$0] == nil || members.isAlive($0, at: nowMs) }
         guard isConnected, let origin = forgotten.first else { return }
-        membership.remove(origin, at: nowMs)
+        membership.remove(origin, at: wallMs)
         append(membership, for: nil)
     }
 
@@ -231,13 +227,13 @@ extension ClusterThread {
     /// Applies a newer version of the membership document.
     func adopt(_ membership: Membership, _ sequence: UInt64) {
         guard replica != nil, sequence > ledger.next.membersSequence else { return }
-        guard membership[ledger.next.origin] != nil else { return leave() }
+        guard membership[ledger.next.origin] != nil else { return leave(.removed) }
         let gone = ledger.next.membership.members.filter { membership[$0.origin] == nil }
         removals += gone.map(\.engineName)
         let before = Set(ledger.next.membership.origins)
         let now = Set(membership.origins)
         ledger.next.membersSequence = sequence
-        ledger.next.membership = membership
+        ledger.next.membership = withKnownAddresses(membership)
         for origin in now.subtracting(before).sorted() {
             replica!.add(origin)
             members.add(origin, at: nowMs)
@@ -250,24 +246,8 @@ extension ClusterThread {
             receipts[origin] = nil
             log.info("member", ("origin", Int(origin)), ("status", "removed"))
         }
-        if now != before {
-            keeper?.change(routes: routes)
-            provideDueMs = 0
-        }
-    }
-
-    /// Stops this node after its removal, because no member would accept its writes.
-    private func leave() {
-        log.error(
-            "removed from the cluster",
-            ("hint", "to join again, start the node with an empty --dir and a member's address"))
-        exchange.isRemoved.store(true, ordering: .sequentiallyConsistent)
-        kill(getpid(), SIGTERM)
-        replica = nil
-        link = nil
-        isConnected = false
-        keeper?.stop()
-        keeper = nil
+        keeper?.change(routes: routes)
+        if now != before { provideDueMs = 0 }
     }
 
     /// Gives the streams one replica per member, up to five. Normally the first live member does
@@ -308,7 +288,7 @@ extension ClusterThread {
     // MARK: The published view
 
     func publishView() {
-        guard let replica else { return }
+        guard ledger.next.origin > 0 else { return }
         var view = ClusterView()
         for member in ledger.next.membership.members {
             let isMe = member.origin == ledger.next.origin
@@ -336,13 +316,9 @@ extension ClusterThread {
         let hasHeardAll =
             alive.count + 1 >= ledger.next.membership.members.count
             || nowMs >= min(doubtUntilMs, startedMs + 2 * Self.doubtMs)
-        if hasHeardAll, !hasCalledAbsent {
-            hasCalledAbsent = true
-            warnOfAbsentMembers()
-        }
-        warnOfLosses()
+        if replica != nil { warn(hasHeardAll: hasHeardAll) }
         let isMinority = needsMajority && 2 * (alive.count + 1) < view.nodes.count
-        if catchUp == .receiving, !isClosed, replica.isCaughtUp(with: alive), hasHeardAll,
+        if catchUp == .receiving, !isClosed, replica?.isCaughtUp(with: alive) == true, hasHeardAll,
             !isMinority
         {
             catchUp = .merging
@@ -365,7 +341,7 @@ extension ClusterThread {
         view.lostWrites = exchange.lostWrites.load(ordering: .relaxed)
         view.hasEngine = isConnected
         view.engine = watch
-        view.unstored = replica.outbox.count
+        view.unstored = replica?.outbox.count ?? 0
         view.merged = ledger.mergedCount
         view.appends = appends
         view.sent = sentCount

@@ -24,6 +24,11 @@ extension ClusterThread {
     private static let announceEveryMs: Int64 = 200
 
     func regroup(without gone: [Origin]) {
+        guard ledger.next.origin > 0, standing != .removed else { return }
+        if others.allSatisfy(gone.contains) {
+            admissions.isLastSurvivor = true
+            return
+        }
         var membership = ledger.next.membership
         for origin in gone { membership.remove(origin, at: wallMs) }
         regroup(as: membership, after: ledger.next.agreedStamp)
@@ -58,11 +63,7 @@ extension ClusterThread {
         keeper?.stop()
         keeper?.wipe()
         let file = ledger.next.regrouped(as: membership, after: stamp)
-        do throws(SystemError) {
-            try ledger.write(file, settings.directory)
-        } catch {
-            return log.error("cluster file", ("error", "\(error)"))
-        }
+        guard save(file) else { return }
         ledger = Ledger(file, shards: exchange.shardCount)
         regrouping = nil
         for number in walks.keys { exchange.sendAll(.endWalk(number: number)) }
@@ -82,8 +83,7 @@ extension ClusterFile {
     fileprivate func regrouped(as membership: Membership, after stamp: Stamp) -> ClusterFile {
         var file = self
         // Every survivor computes the same id.
-        file.clusterID =
-            "\(clusterID.prefix { $0 != "_" })_\(membership.number)_\(membership.origins[0])"
+        file.clusterID = ClusterID(clusterID).next(for: membership, tag: "\(membership.origins[0])")
         file.membership = membership
         file.membersSequence = 0
         file.stored = Mark(0, 0)

@@ -23,6 +23,12 @@ struct ClusterSettings: Sendable {
     /// A member that is silent for this long is considered dead.
     var silenceMaxMs: Int64 = 1500
     var heartbeatMs: Int64
+    /// The member's address from the command line.
+    var join: String?
+    /// The node listens on all addresses, and the machine no longer has the one that it advertised.
+    var seeksHost = false
+    /// The file of a cluster's last survivor, while it runs as a single node.
+    var alone: ClusterFile?
 }
 
 /// The extra thread of a cluster node. It owns the replica, the engine and the engine link.
@@ -129,6 +135,8 @@ final class ClusterThread {
 
     // Changes of membership.
     var regrouping: Regrouping?
+    var calls = RollCalls()
+    var admissions = Admissions()
     /// Members named by `CLUSTER FORGET` that are still in the membership document.
     var forgotten: [Origin] = []
     /// Names of engines that are to be removed.
@@ -143,7 +151,6 @@ final class ClusterThread {
     let survey = EngineSurvey()
     private var tidyDueMs: Int64 = 0
     var alive: Set<Origin> = []
-    var hasCalledAbsent = false
     var heard: [Origin: (atMs: Int64, complete: Stamp)] = [:]
     var startedMs: Int64 = 0
     var sentCount: UInt64 = 0
@@ -171,14 +178,14 @@ final class ClusterThread {
         members = Cluster.Members(file?.origin ?? 0, silenceMaxMs: settings.silenceMaxMs)
     }
 
-    /// Serves until `stop`.
-    func run() {
+    /// Serves until `stop`. True: the node has become a single node, and needs a fresh object.
+    func run() -> Bool {
         readClocks()
         startedMs = nowMs
         takesMinorityWrites = settings.takesMinorityWrites()
         health.block = .starting
-        if ledger.next.origin > 0 { begin() }
-        while !hasEnded {
+        if ledger.next.origin > 0 { beginRollCall() }
+        while !hasEnded, !admissions.isOver {
             var events: [EngineEvent] = []
             if let link {
                 events = link.wait(
@@ -193,8 +200,11 @@ final class ClusterThread {
             for parcel in exchange.takeForThread() { take(parcel) }
             for event in events { take(event) }
             turn()
+            tendRollCall()
+            tendAdmissions()
         }
         end()
+        return endMs == nil
     }
 
     private var hasEnded: Bool {

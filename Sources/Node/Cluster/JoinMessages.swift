@@ -87,6 +87,8 @@ struct JoinRequest: Equatable {
     var nowMs: Int64
     /// The options that all members must share, such as `--table-read owner`.
     var rules: [String]
+    /// The addresses of the engines that the node has heard through its trial engine.
+    var met: [String] = []
     /// Filled in by the receiver. It is not part of the message.
     var call = JoinCall()
 
@@ -100,6 +102,7 @@ struct JoinRequest: Equatable {
         packer.put(member.engineAddress)
         packer.put(member.engineName)
         packer.put(texts: rules)
+        packer.put(texts: met)
         return packer.bytes
     }
 
@@ -119,6 +122,7 @@ struct JoinRequest: Equatable {
             origin: 0, nodeID: from.takeText(), address: from.takeText(),
             engineAddress: from.takeText(), engineName: from.takeText())
         rules = from.takeTexts()
+        if from.left > 0 { met = from.takeTexts() }
         guard from.isWhole else { return nil }
     }
 }
@@ -130,6 +134,8 @@ enum JoinAnswer: Equatable {
     /// The join is not possible yet, and the node should retry.
     case wait(String)
     case refused(String)
+    /// The node must first hear these members' engines, and then ask again.
+    case meet(clusterID: String, [Membership.Member])
 
     var packed: [UInt8] {
         var packer = Packer()
@@ -148,6 +154,11 @@ enum JoinAnswer: Equatable {
         case .refused(let why):
             packer.put(UInt8(3))
             packer.put(why)
+        case .meet(let clusterID, let members):
+            packer.put(UInt8(4))
+            packer.put(clusterID)
+            packer.put(UInt32(members.count))
+            for member in members { packer.put(member) }
         }
         return packer.bytes
     }
@@ -168,6 +179,10 @@ enum JoinAnswer: Equatable {
             self = .joined(file)
         case 2: self = .wait(from.takeText())
         case 3: self = .refused(from.takeText())
+        case 4:
+            let clusterID = from.takeText()
+            let members = (0..<from.takeCount(bytesMin: 17)).map { _ in from.takeMember() }
+            self = .meet(clusterID: clusterID, members)
         default: return nil
         }
         guard from.isWhole else { return nil }

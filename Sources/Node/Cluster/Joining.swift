@@ -12,10 +12,14 @@ struct Joining {
     let keys: ClusterKeys
     let directory: String
     let log: Log
+    let engine: EngineSource
+    let engineListen: String
 
     /// How long to keep trying while the member is unreachable or its cluster has no leader.
     private static let patienceMs: UInt64 = 60_000
     private static let pauseMs: UInt64 = 300
+    private static let trialMs: UInt64 = 5000
+    private static let trialsMax = 3
 
     /// Joins the cluster and saves its details. `describe` returns this node's advertised details.
     /// Its address may be the local address of the connection to the member.
@@ -24,9 +28,28 @@ struct Joining {
     ) throws(SystemError) -> ClusterFile {
         let endMs = Clock.monotonicMs() + Self.patienceMs
         var why = ""
+        var met: [String] = []
+        var failedTrials = 0
+        var advertise = ""
         while Clock.monotonicMs() < endMs {
             let reason: String
-            switch ask(describe) {
+            let answer = ask(met: met) { local in
+                let me = describe(local)
+                advertise = me.engineAddress
+                return me
+            }
+            switch answer {
+            case .meet(let clusterID, let members):
+                let silent = try meet(members, of: clusterID, advertise: advertise)
+                met += members.map(\.engineAddress).filter { !silent.contains($0) }
+                if silent.isEmpty { continue }
+                reason =
+                    "this node's engine at \(advertise) does not reach "
+                    + "\(silent.joined(separator: ", ")): open these ports between the machines"
+                failedTrials += 1
+                guard failedTrials < Self.trialsMax else {
+                    throw SystemError("join \(member)", EHOSTUNREACH, hint: reason)
+                }
             case .joined(let file):
                 try file.write(directory)
                 return file
@@ -42,7 +65,30 @@ struct Joining {
         throw SystemError("join \(member)", ETIMEDOUT, hint: why)
     }
 
-    private func ask(_ describe: (SocketAddress?) -> Membership.Member) -> JoinAnswer {
+    /// Runs a trial engine, and returns the addresses of the members' engines that it did not hear.
+    private func meet(
+        _ members: [Membership.Member], of clusterID: String, advertise: String
+    ) throws(SystemError) -> [String] {
+        guard case .own(let path) = engine else { return [] }
+        let trial: EngineTrial
+        do throws(EngineFailure) {
+            trial = try EngineTrial(
+                path: path, directory: directory, clusterID: clusterID, keys: keys,
+                listen: engineListen, advertise: advertise, routes: members.map(\.engineAddress))
+        } catch {
+            throw SystemError("join \(member)", EADDRNOTAVAIL, hint: "\(error)")
+        }
+        var silent = members
+        let endMs = Clock.monotonicMs() + Self.trialMs
+        while !silent.isEmpty, Clock.monotonicMs() < endMs {
+            let heard = trial.listen(timeoutMs: 100)
+            silent.removeAll { heard.contains($0.origin) }
+        }
+        return silent.map(\.engineAddress)
+    }
+
+    private func ask(met: [String], _ describe: (SocketAddress?) -> Membership.Member) -> JoinAnswer
+    {
         let nonce = Randomness.bytes(JoinMessages.nonceBytes)
         let port = MemberPort(member: member, keys: keys)
         let first = port.post(JoinMessages.hello(nonce, keys))
@@ -55,8 +101,9 @@ struct Joining {
         }
         if let why = objection(rules) { return .refused(why) }
         let answered = Array(theirs.dropFirst())
-        let request = JoinRequest(
+        var request = JoinRequest(
             describe(local), rules: rules, nonce: answered, nowMs: Int64(Clock.wallMs()))
+        request.met = met
         let second = port.post(JoinMessages.body(keys.seal(request.packed, for: "join request")))
         guard case .success(let answer, _) = second else { return second.failure }
         guard let sealed = JoinMessages.sealed(in: answer),

@@ -8,20 +8,29 @@ import Options
 struct MemberPort {
     let member: Address
     let keys: ClusterKeys
+    /// The longest wait for an answer.
+    var timeoutMs = 30_000
 
     private static let answerBytesMax = 1 << 20
 
     /// Sends a request and returns the member's answer, which is encrypted for `purpose` and for
     /// this call. nil: no valid answer came.
     func ask(_ question: String, answeredFor purpose: String) -> [UInt8]? {
+        ask(question, saying: [], answeredFor: purpose)?.answer
+    }
+
+    /// `text` follows the nonce. `local` is this end of the connection.
+    func ask(
+        _ question: String, saying text: [UInt8], answeredFor purpose: String
+    ) -> (answer: [UInt8], local: SocketAddress?)? {
         let nonce = Randomness.bytes(JoinMessages.nonceBytes)
-        guard
-            case .success(let reply, _) = post(JoinMessages.body(keys.seal(nonce, for: question))),
+        let body = JoinMessages.body(keys.seal(nonce + text, for: question))
+        guard case .success(let reply, let local) = post(body),
             let sealed = JoinMessages.sealed(in: reply),
             let answer = keys.open(sealed, for: JoinMessages.purpose(purpose, nonce)),
             answer.first == Batch.format
         else { return nil }
-        return Array(answer.dropFirst())
+        return (Array(answer.dropFirst()), local)
     }
 
     // MARK: HTTP
@@ -43,7 +52,7 @@ struct MemberPort {
         } catch {
             return .failed(.wait("\(error)"))
         }
-        let fd = address.connect(timeoutMs: 3000)
+        let fd = address.connect(timeoutMs: min(3000, timeoutMs), answerMs: timeoutMs)
         guard fd >= 0 else { return .failed(.wait("nobody answers at \(member)")) }
         defer { close(fd) }
         let local = SocketAddress.local(of: fd)
@@ -88,14 +97,14 @@ struct MemberPort {
 }
 
 extension SocketAddress {
-    /// A connected socket whose calls take at most `timeoutMs`; -1: nobody answers.
-    fileprivate func connect(timeoutMs: Int) -> Int32 {
+    /// A connected socket with time limits for sending and for answers; -1: nobody answers.
+    fileprivate func connect(timeoutMs: Int, answerMs: Int) -> Int32 {
         let fd = openStream()
         guard fd >= 0 else { return -1 }
         var time = timeval(tv_sec: timeoutMs / 1000, tv_usec: 0)
         let size = socklen_t(MemoryLayout<timeval>.size)
         unsafe setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &time, size)
-        time.tv_sec = 30
+        time.tv_sec = answerMs / 1000
         unsafe setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &time, size)
         if connectStream(fd) { return fd }
         close(fd)

@@ -110,6 +110,7 @@ extension Shard {
         case .verdict(let isAgreed): answerDraft(isAgreed: isAgreed)
         case .findRecords(let table, let wait, let asker):
             findRecords(of: table, number: wait, for: asker)
+        case .alone: stopSharing()
         case .topology: publishTopology()
         case .countSubscribers(let table, let key, let id, let asker):
             sendSubscriberCount(table, key, id: id, to: asker)

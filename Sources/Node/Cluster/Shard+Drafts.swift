@@ -77,6 +77,11 @@ extension Shard {
         for request in takeRequests(while: { $0.endMs <= nowMs }) { giveUp(request) }
     }
 
+    mutating func giveUpStrongRequests() {
+        store.peers.wantsRound = false
+        for request in takeRequests(while: { _ in true }) { giveUp(request) }
+    }
+
     /// Answers the requests of the last draft. If it was agreed, its records are merged by now.
     mutating func answerDraft(isAgreed: Bool) {
         for request in takeRequests(while: { $0.reply != nil }) {

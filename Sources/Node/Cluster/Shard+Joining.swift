@@ -45,4 +45,30 @@ extension Shard {
         if let trouble = view.trouble { return ErrorText(trouble) }
         return view.isCaughtUp ? nil : "The node is catching up with its cluster: \(view.waitsFor)"
     }
+
+    /// Makes this shard one of a single node, and releases all that waits for other members.
+    mutating func stopSharing() {
+        store.peers.isSharing = false
+        unsafe state.pointee.desk.set(.cluster, false)
+        store.peers.changes = []
+        store.peers.unsafeChanges = []
+        store.peers.unsafeBytes = 0
+        store.peers.late = [:]
+        store.peers.spliced = [:]
+        store.peers.transfers = []
+        store.peers.syncs = []
+        store.peers.walks = [:]
+        giveUpStrongRequests()
+        let gate = store.peers.gate
+        store.peers.gate.barriers = []
+        store.peers.gate.receiptSteps = [:]
+        store.peers.gate.inquirySteps = [:]
+        for step in gate.receiptSteps.values { step(&self, Receipts(count: 0, others: 0)) }
+        for step in gate.inquirySteps.values { step(&self, nil) }
+        store.peers.isDiskFull = false
+        store.peers.absences = [:]
+        setBlock(nil)
+        openGate(hasMajority: true)
+        store.peers.gate.isOpen = false
+    }
 }

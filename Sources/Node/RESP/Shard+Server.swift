@@ -95,10 +95,6 @@ extension Shard {
             return out.error(
                 "CLUSTERDOWN Only a majority of the members can forget one: add FORCE if all silent members are gone for good"
             )
-        } else if aliveCount == 1 {
-            return out.error(
-                "ERR One node is no cluster: stop it, remove cluster and engine from its --dir, and start it without a member's address"
-            )
         } else {
             regroup(without: nodes.filter { !$0.isAlive }.map(\.origin))
         }

@@ -121,8 +121,8 @@ public enum Node {
         let contentTypes = ContentTypes(seed: keyspace.seed)
         let usage = UsageBook(shards: shardCount)
         let signingKey: [UInt8]
-        if let cluster {
-            signingKey = cluster.signingKey
+        if let file = cluster ?? (configuration.jwtSecret == nil ? door.alone : nil) {
+            signingKey = file.signingKey
         } else {
             signingKey = try SigningKey.open(
                 configured: configuration.jwtSecret, directory: directory.path)
@@ -170,7 +170,7 @@ public enum Node {
             shardCount: shardCount, keyspace: keyspace,
             registry: registry, owners: owners, contentTypes: contentTypes,
             credentials: accounts.shared, signals: signals,
-            stampMin: cluster?.reserved ?? Stamp(rawValue: 0), log: log)
+            stampMin: (cluster ?? door.alone)?.reserved ?? Stamp(rawValue: 0), log: log)
         let dump = DumpFile(
             path: durability.dumpPath, limits: dumpLimits(configuration))
         do throws(LoadFailure) {
@@ -213,7 +213,7 @@ public enum Node {
         database?.stop()
         durability.snapshotter?.close()
         log.info("stopped", ("addr", bound))
-        return 0
+        return exchange.isRemoved.load(ordering: .sequentiallyConsistent) ? 1 : 0
     }
 
     /// The URL to open in a local browser. A wildcard address is replaced by the loopback address.

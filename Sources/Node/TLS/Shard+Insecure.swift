@@ -7,6 +7,10 @@ extension Shard {
     mutating func refuseInsecure(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
+        // Members speak plain HTTP to each other's ports, and seal the bodies themselves.
+        if request.method == .post, unsafe request.rawTarget.elementsEqual("/cluster/join".utf8) {
+            return routeJoin(line, request, shape)
+        }
         let reads = request.method == .get || request.method == .head
         var hasSecret =
             unsafe request.field(.authorization) != nil || request.field(.xAPIKey) != nil

@@ -1,0 +1,115 @@
+public import Keyspace
+
+/// What a member tells another one on that one's own port, where no engine is needed.
+///
+/// The answer has only facts. The caller judges them against its state at the time of receipt, so a
+/// slow answer cannot raise a false alarm.
+public struct RollCall: Equatable, Sendable {
+    /// How far a member's chain of changes has come. Both values are on that member's disk before
+    /// another member sees them.
+    public struct Progress: Equatable, Sendable {
+        public var epoch: UInt32
+        public var claim: Stamp
+
+        public init(epoch: UInt32, claim: Stamp) {
+            self.epoch = epoch
+            self.claim = claim
+        }
+
+        public func exceeds(_ other: Progress) -> Bool {
+            epoch > other.epoch || claim > other.claim
+        }
+    }
+
+    public enum Verdict: Equatable, Sendable {
+        /// The answer says nothing about the caller.
+        case unrelated
+        case confirmed
+        /// The member has run on from another directory: this one is a backup or a clone.
+        case copy
+        case removed
+    }
+
+    public var clusterID: String
+    /// The version of the sender's membership.
+    public var number: UInt64
+    public var sender: Membership.Member
+    public var progress: Progress
+    public var wallMs: Int64
+    /// In an answer: what the sender has seen of the caller. nil: the caller is no member there.
+    public var seen: Progress?
+
+    public init(
+        clusterID: String, number: UInt64, sender: Membership.Member, progress: Progress,
+        wallMs: Int64
+    ) {
+        self.clusterID = clusterID
+        self.number = number
+        self.sender = sender
+        self.progress = progress
+        self.wallMs = wallMs
+    }
+
+    /// What an answer means for the node that would send this call now.
+    ///
+    /// - Parameter isRegrouping: the node is about to take a new cluster id, as the other survivors
+    ///   may have done already.
+    public func judge(_ answer: RollCall, members: [Origin], isRegrouping: Bool) -> Verdict {
+        let (mine, theirs) = (ClusterID(clusterID), ClusterID(answer.clusterID))
+        guard mine.lineage == theirs.lineage, answer.sender.origin != sender.origin,
+            members.contains(answer.sender.origin)
+        else { return .unrelated }
+        if answer.seen?.exceeds(progress) == true, theirs.generation >= mine.generation {
+            return .copy
+        }
+        guard answer.clusterID == clusterID else {
+            return theirs.generation > mine.generation && !isRegrouping ? .removed : .unrelated
+        }
+        if answer.seen != nil { return .confirmed }
+        return answer.number > number ? .removed : .unrelated
+    }
+
+    public var packed: [UInt8] {
+        var packer = Packer()
+        packer.put(clusterID)
+        packer.put(number)
+        packer.put(sender)
+        packer.put(wallMs)
+        for one in [progress, seen] {
+            guard let one else { break }
+            packer.put(one.epoch)
+            packer.put(one.claim)
+        }
+        return packer.bytes
+    }
+
+    public init?(packed bytes: [UInt8]) {
+        var from = Unpacker(bytes)
+        clusterID = from.takeText()
+        number = from.take(UInt64.self)
+        sender = from.takeMember()
+        wallMs = from.take(Int64.self)
+        progress = Progress(epoch: from.take(UInt32.self), claim: from.takeStamp())
+        if from.left > 0 { seen = Progress(epoch: from.take(UInt32.self), claim: from.takeStamp()) }
+        guard from.isWhole else { return nil }
+    }
+}
+
+/// The parts of a cluster's id. The id changes when members are removed by force.
+public struct ClusterID {
+    /// The first id of the cluster.
+    public let lineage: Substring
+    /// The version of the membership with which the id began; 0 for the first id.
+    public let generation: UInt64
+
+    public init(_ text: String) {
+        let parts = text.split(separator: "_")
+        lineage = parts.first ?? ""
+        generation = parts.dropFirst().first.flatMap { UInt64($0) } ?? 0
+    }
+
+    /// The id under which these members go on. `tag` tells equal generations apart.
+    public func next(for membership: Membership, tag: String) -> String {
+        "\(lineage)_\(membership.number)_\(tag)"
+    }
+}

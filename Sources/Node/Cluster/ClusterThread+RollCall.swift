@@ -1,0 +1,251 @@
+import Cluster
+import Engine
+import Glibc
+import Keyspace
+import Machine
+import Options
+import Synchronization
+
+/// This node's calls to the other members' own ports.
+struct RollCalls {
+    struct Reply: Sendable {
+        var address: String
+        var answer: RollCall?
+        /// The local address of the connection.
+        var host: String?
+        /// How far the answerer's clock is ahead.
+        var aheadMs: Int64 = 0
+    }
+
+    /// The calls block, so each has a thread. They leave their replies here.
+    final class Replies: Sendable { let list = Guarded<[Reply]>([]) }
+
+    let replies = Replies()
+    var pending: Set<String> = []
+    var dueMs: Int64 = 0
+    /// Set until the node takes part: the deadline of its first calls.
+    var startMs: Int64?
+    var needsConfirmation = false
+    var clocksAheadMs: [Int64] = []
+    /// Addresses that members have named in calls, and that the membership document lacks.
+    var moved: [Origin: Membership.Member] = [:]
+}
+
+/// Finds out whether this node is still the member that its directory says, and where the other
+/// members are now. See `RollCall`.
+extension ClusterThread {
+    private static let callEveryMs: Int64 = 2000
+    private static let callTimeoutMs = 2000
+    private static let firstCallsMs: Int64 = 3000
+
+    /// Called when the thread of a member starts.
+    func beginRollCall() {
+        let file = ledger.next
+        // A node that has just joined has no past.
+        guard file.epoch > 0 else { return takePart() }
+        standing = .starting
+        calls.startMs = nowMs + Self.firstCallsMs
+        calls.needsConfirmation = !file.lock.isEmpty && file.lock != lockIdentity
+        tendRollCall()
+    }
+
+    func takePart() {
+        calls.startMs = nil
+        ledger.next.lock = lockIdentity
+        begin()
+        standing = nil
+    }
+
+    /// The inode of the directory's lock file and the time of its last change. No copy has both.
+    private var lockIdentity: String {
+        var facts = stat()
+        guard unsafe stat(settings.directory + "/lock", &facts) == 0 else { return "" }
+        return "\(facts.st_ino) \(facts.st_ctim.tv_sec) \(facts.st_ctim.tv_nsec)"
+    }
+
+    func tendRollCall() {
+        if replica?.isCopy == true { return leave(.copy) }
+        let replies = calls.replies.list.withLock { list in
+            defer { list = [] }
+            return list
+        }
+        for reply in replies { take(reply) }
+        guard replica != nil || calls.startMs != nil else { return }
+        if nowMs >= calls.dueMs {
+            calls.dueMs = nowMs + Self.callEveryMs
+            let silent = ledger.next.membership.members
+                .filter { !members.isAlive($0.origin, at: nowMs) }.map(\.address)
+            if !silent.isEmpty { (silent + [settings.join].compactMap { $0 }).forEach(call) }
+            var membership = ledger.next.membership
+            if isConnected, let me = ownCall?.sender, membership.move(me) {
+                membership.number += 1
+                append(membership, for: nil)
+            }
+        }
+        if let startMs = calls.startMs, calls.pending.isEmpty || nowMs >= startMs { decideStart() }
+    }
+
+    private func decideStart() {
+        if let driftMs = calls.clocksAheadMs.map(abs).min(), driftMs > JoinMessages.clockDriftMaxMs
+        {
+            log.error(
+                "clock far from the other members", ("seconds", Int(driftMs / 1000)),
+                ("hint", "set this machine's clock right, and start the node again"))
+            return quit()
+        }
+        guard calls.needsConfirmation else { return takePart() }
+        guard standing != .unconfirmed else { return }
+        standing = .unconfirmed
+        log.warn(
+            "directory was copied or moved",
+            (
+                "hint",
+                "the node takes no writes until another member confirms it: start one, or send "
+                    + "CLUSTER FORGET id FORCE if all others are gone for good"
+            ))
+    }
+
+    // MARK: Calling
+
+    /// What this node says of itself; nil if it never belonged to a cluster.
+    private var ownCall: RollCall? {
+        let file = settings.alone ?? ledger.next
+        guard var me = file.membership[file.origin] else { return nil }
+        (me.address, me.engineAddress) = (settings.address, settings.engineAddress)
+        return RollCall(
+            clusterID: file.clusterID, number: file.membership.number, sender: me,
+            progress: .init(epoch: file.epoch, claim: file.claim), wallMs: Int64(Clock.wallMs()))
+    }
+
+    private func call(_ address: String) {
+        guard let question = ownCall?.packed, let member = Address(address),
+            !calls.pending.contains(address)
+        else { return }
+        let port = MemberPort(member: member, keys: keys, timeoutMs: Self.callTimeoutMs)
+        do throws(SystemError) {
+            _ = try Thread.start(name: "roll-call") { [replies = calls.replies, exchange] in
+                let said = port.ask("roll call", saying: question, answeredFor: "roll call")
+                var reply = RollCalls.Reply(address: address)
+                reply.answer = said.flatMap { RollCall(packed: $0.answer) }
+                reply.host = said?.local.map(ClusterDoor.host)
+                reply.aheadMs = (reply.answer?.wallMs ?? 0) - Int64(Clock.wallMs())
+                replies.list.withLock { $0.append(reply) }
+                exchange.wakeThread()
+            }
+            calls.pending.insert(address)
+        } catch {
+            log.warn("member not called", ("addr", address), ("error", "\(error)"))
+        }
+    }
+
+    private func take(_ reply: RollCalls.Reply) {
+        calls.pending.remove(reply.address)
+        guard replica != nil || calls.startMs != nil, let answer = reply.answer, let ownCall else {
+            return
+        }
+        let verdict = ownCall.judge(
+            answer, members: ledger.next.membership.origins, isRegrouping: regrouping != nil)
+        switch verdict {
+        case .unrelated: break
+        case .copy: leave(.copy, member: reply.address)
+        case .removed: leave(.removed, member: reply.address)
+        case .confirmed:
+            calls.needsConfirmation = false
+            if calls.startMs != nil { calls.clocksAheadMs.append(reply.aheadMs) }
+            learnAddresses(from: answer, ownHost: reply.host)
+        }
+    }
+
+    // MARK: Answering
+
+    /// The answer to another node's call, which reached this node at `host`.
+    func answer(_ call: RollCall, at host: String) -> RollCall? {
+        guard standing != .removed else { return nil }
+        learnAddresses(from: call, ownHost: host)
+        var answer = ownCall
+        answer?.seen = seen(of: call.sender)
+        return answer
+    }
+
+    private func seen(of member: Membership.Member) -> RollCall.Progress? {
+        guard ledger.next.membership[member.origin]?.isSame(as: member) == true else { return nil }
+        let cursor = ledger.next.cursors[member.origin] ?? Cluster.Cursor()
+        return RollCall.Progress(epoch: cursor.reached.epoch, claim: cursor.claim)
+    }
+
+    // MARK: Addresses
+
+    private func learnAddresses(from call: RollCall, ownHost: String?) {
+        guard call.clusterID == ledger.next.clusterID, call.sender.origin != ledger.next.origin,
+            seen(of: call.sender)?.exceeds(call.progress) == false
+        else { return }
+        if settings.seeksHost, let ownHost, !ownHost.isEmpty {
+            settings.seeksHost = false
+            settings.address = ClusterDoor.moved(settings.address, to: ownHost)
+            settings.engineAddress = ClusterDoor.moved(settings.engineAddress, to: ownHost)
+        }
+        if ledger.next.membership.move(call.sender) {
+            calls.moved[call.sender.origin] = call.sender
+            log.info("member", ("addr", call.sender.address), ("status", "moved"))
+        }
+        keeper?.change(routes: routes, advertise: settings.engineAddress)
+    }
+
+    /// The document with the addresses that it still lacks. A former address would end a route.
+    func withKnownAddresses(_ document: Membership) -> Membership {
+        var membership = document
+        for (origin, member) in calls.moved where !membership.move(member) {
+            calls.moved[origin] = nil
+        }
+        return membership
+    }
+
+    // MARK: Leaving
+
+    enum Departure: String {
+        case copy = "this directory is an outdated copy of a member"
+        case removed = "removed from the cluster"
+    }
+
+    /// Stops this node for good, because no member would accept its writes.
+    func leave(_ why: Departure, member: String? = nil) {
+        let living = others.first { members.isAlive($0, at: nowMs) } ?? others.first
+        let address = member ?? living.flatMap { ledger.next.membership[$0]?.address } ?? "MEMBER"
+        let cure =
+            "to join again, start the node with an empty --dir and a member's address: "
+            + "needletail \(settings.address) \(address) --dir EMPTY"
+        log.error("\(why.rawValue)", ("hint", cure))
+        var file = ledger.written
+        file.refusal = "\(why.rawValue); \(cure)"
+        save(file)
+        quit()
+    }
+
+    /// Ends the process with the status 1.
+    private func quit() {
+        standing = .removed
+        calls.startMs = nil
+        exchange.isRemoved.store(true, ordering: .sequentiallyConsistent)
+        kill(getpid(), SIGTERM)
+        stopEngine()
+    }
+
+    func stopEngine() {
+        replica = nil
+        link = nil
+        isConnected = false
+        keeper?.stop()
+        keeper = nil
+    }
+
+    @discardableResult
+    func save(_ file: ClusterFile) -> Bool {
+        do throws(SystemError) {
+            try ledger.write(file, settings.directory)
+            return true
+        } catch {
+            log.error("cluster file", ("error", "\(error)"))
+            return false
+        }
+    }
+}
