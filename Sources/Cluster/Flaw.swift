@@ -38,14 +38,4 @@ public enum Flaw: String, CaseIterable, Sendable {
     case formerStampsIgnored = "former-stamps-ignored"
     /// A receipt confirms a write although the others have gone on without it.
     case overtakenIgnored = "overtaken-ignored"
-
-    /// Whether the flaw concerns strong tables.
-    public var isStrong: Bool {
-        switch self {
-        case .answeredEarly, .readsOwnState, .unknownTakenForRefused, .ownMessageNotKnown,
-            .trimmedUnsynced:
-            true
-        default: false
-        }
-    }
 }

@@ -4,7 +4,8 @@ import Simulation
 
 /// `cluster-soak [SEEDS] [FIRST] [FLAW]`: simulated storms over a cluster. A seed that finds something
 /// is printed with the command that replays it, and the exit status is 1. With the name of a flaw, or
-/// `flaws` for all, a rule is left out, and the first seed that notices is printed.
+/// `flaws` for all, a rule is left out, and the first seed that notices is printed. With `home`, only
+/// the storms over the home run.
 let arguments = Array(CommandLine.arguments.dropFirst())
 let seeds = arguments.first.flatMap { UInt64($0) } ?? 100_000
 let first = arguments.dropFirst().first.flatMap { UInt64($0) } ?? 0
@@ -13,17 +14,13 @@ let named = arguments.dropFirst(2).first
 func firstFinding(_ flaw: Flaw) -> EventualTrial.Finding? {
     for seed in first..<first + seeds {
         do throws(EventualTrial.Finding) {
-            if flaw.isStrong {
-                _ = try StrongTrial.run(seed: seed, flaw: flaw)
-            } else {
-                _ = try EventualTrial.run(seed: seed, flaw: flaw)
-            }
+            try flaw.runTrial(seed: seed)
         } catch { return error }
     }
     return nil
 }
 
-if let named {
+if let named, named != "home" {
     let flaws = named == "flaws" ? Flaw.allCases : Flaw(rawValue: named).map { [$0] } ?? []
     var missed = flaws.isEmpty
     for flaw in flaws {
@@ -36,10 +33,17 @@ if let named {
 
 var counts = EventualTrial.Counts()
 var strong = StrongTrial.Counts()
+var home = HomeTrial.Counts()
+let tell: ((String) -> Void)? = seeds == 1 ? { print($0) } : nil
 var found = 0
 for seed in first..<first + seeds {
     do throws(EventualTrial.Finding) {
-        counts.add(try EventualTrial.run(seed: seed, tell: seeds == 1 ? { print($0) } : nil))
+        // A storm over the home takes far longer than the others.
+        if named != nil || seeds == 1 || seed % 20 == 0 {
+            home.add(try HomeTrial.run(seed: seed, tell: tell))
+        }
+        guard named == nil else { continue }
+        counts.add(try EventualTrial.run(seed: seed, tell: tell))
         strong.add(try StrongTrial.run(seed: seed))
     } catch {
         print("\(error)\n  replay: cluster-soak 1 \(seed)")
@@ -47,5 +51,5 @@ for seed in first..<first + seeds {
         if found == 20 { break }
     }
 }
-print("\(seeds) seeds, \(found) findings\neventual: \(counts)\nstrong: \(strong)")
+print("\(seeds) seeds, \(found) findings\neventual: \(counts)\nstrong: \(strong)\nhome: \(home)")
 exit(found == 0 ? 0 : 1)

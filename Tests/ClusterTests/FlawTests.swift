@@ -21,15 +21,7 @@ import Testing
     @Test(arguments: Flaw.allCases)
     func `are noticed, and the same storm ends well with them`(_ flaw: Flaw) throws {
         let seed = try #require(Self.seeds[flaw])
-        #expect(throws: EventualTrial.Finding.self) { try Self.run(seed, flaw) }
-        try Self.run(seed, nil, isStrong: flaw.isStrong)
-    }
-
-    private static func run(_ seed: UInt64, _ flaw: Flaw?, isStrong: Bool = false) throws {
-        if flaw?.isStrong ?? isStrong {
-            _ = try StrongTrial.run(seed: seed, flaw: flaw)
-        } else {
-            _ = try EventualTrial.run(seed: seed, flaw: flaw)
-        }
+        #expect(throws: EventualTrial.Finding.self) { try flaw.runTrial(seed: seed) }
+        try flaw.runTrial(seed: seed, isPlanted: false)
     }
 }
