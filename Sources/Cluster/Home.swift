@@ -80,6 +80,10 @@ public struct Home: Sendable {
     /// This node's request, and the highest ticket of any node. The lower ticket goes first.
     private var ask = Ask()
     private var highest: UInt64
+    /// The time in the stamps that the request announces, less the monotonic time.
+    private var stampOffsetMs: Int64 = 0
+    /// The highest `afterMs` of an arrival.
+    private var floorMs: Int64 = 0
     private var repeatDueMs: Int64 = 0
     private var fetchDueMs: Int64 = 0
     private var grants: [Origin: Grant] = [:]
@@ -115,7 +119,7 @@ public struct Home: Sendable {
     public var isHere: Bool { phase == .here && !isDoubtful }
 
     /// Whether a member has waited for this node's grant for nearly `patienceMs`. The host tells
-    /// all members, so that they do not wait in turn.
+    /// all members, so that they do not wait in turn. Meanwhile this node does not ask.
     public func isOverdue(at now: Int64) -> Bool {
         requests.first.map { now - $0.sinceMs >= Self.patienceMs - Self.slowMs } ?? false
     }
@@ -234,7 +238,7 @@ public struct Home: Sendable {
     private mutating func checkMajority(at now: Int64, _ outlook: Outlook) {
         let isMinority =
             outlook.needsMajority && !outlook.isMajority(withOthers: outlook.living.count)
-        if isMinority || outlook.isSick {
+        if isMinority || outlook.isSick || isOverdue(at: now) {
             if isMinority, block != .noMajority { isOvertaken = true }
             block = .noMajority
             wantedSinceMs = nil
@@ -252,6 +256,10 @@ public struct Home: Sendable {
         at now: Int64, _ outlook: Outlook, _ outputs: inout [Output]
     ) {
         guard phase == .away || phase == .asking else { return }
+        // A member repeats its request for as long as it waits.
+        requests.removeAll { [leaseMs] in now - $0.atMs > leaseMs }
+        // From here on a request waits for other members, so this node is not overdue.
+        for place in requests.indices { requests[place].sinceMs = now }
         // A grant to one of these would renew the lease that an earlier request waits for.
         var leftOut = Set(phase == .asking ? ask.without : [])
         for (origin, theirs, _, atMs) in requests where !leftOut.contains(origin) {
@@ -278,6 +286,7 @@ public struct Home: Sendable {
         let absent = outlook.marks.keys.filter { $0 != me && !outlook.living.contains($0) }
         ask = Ask(ticket: highest, without: outlook.needsMajority ? absent.sorted() : [])
         ask.leaseMs = leaseMs
+        stampOffsetMs = max(outlook.stampMs, floorMs) - now
         consulted = outlook.living
         grants = [:]
         repeatDueMs = now
@@ -296,7 +305,7 @@ public struct Home: Sendable {
         }
         if now >= repeatDueMs {
             repeatDueMs = now + Self.repeatMs
-            (ask.sentMs, ask.stampMs) = (now, outlook.stampMs)
+            (ask.sentMs, ask.stampMs) = (now, now + stampOffsetMs)
             // A member that was passed over is asked too: its grant shows that it has recovered.
             for origin in heard.sorted() {
                 outputs.append(.send(grants[origin] == nil ? .ask(ask) : .renew(ask), to: origin))
@@ -344,6 +353,7 @@ public struct Home: Sendable {
         let afterMs = grants.values.reduce(promises.lastStampMs(of: ask.without)) {
             max($0, $1.afterMs)
         }
+        floorMs = max(floorMs, afterMs)
         holdLease(at: now, outlook, &outputs)
         outputs.append(
             .arrive(
@@ -357,9 +367,12 @@ public struct Home: Sendable {
         let newest = grants.values.map(\.askedMs).sorted(by: >).dropFirst(
             outlook.marks.count / 2 - 1)
         leaseEndMs = newest.first.map { $0 + leaseMs } ?? now
-        if now >= leaseEndMs { isDoubtful = true }
+        // A stamp from a faster clock can carry this node's stamps past those that it has announced.
+        // The next home would not go above them, so the lease ends as if that time had passed.
+        let stampMs = max(outlook.stampMs, floorMs)
+        if max(now, stampMs - stampOffsetMs) >= leaseEndMs { isDoubtful = true }
         guard now >= ask.sentMs + leaseMs / 4, !isDoubtful else { return }
-        (ask.sentMs, ask.stampMs) = (now, outlook.stampMs)
+        (ask.sentMs, ask.stampMs) = (now, now + stampOffsetMs)
         outputs += grants.keys.sorted().map { .send(.renew(ask), to: $0) }
     }
 }

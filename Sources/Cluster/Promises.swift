@@ -65,7 +65,10 @@ struct Promises: Sendable {
     /// `now` is when the request arrived. The promise lasts a third longer than its holder counts.
     mutating func give(_ ask: Ask, to origin: Origin, at now: Int64) {
         let endMs = max(now + ask.leaseMs * 4 / 3, given[origin]?.endMs ?? now)
+        // A request can arrive after its own renewals.
+        let stampMs = max(ask.stampMs, given[origin]?.ask.stampMs ?? 0)
         given[origin] = Promise(ask: ask, endMs: endMs)
+        given[origin]?.ask.stampMs = stampMs
         bypass(ask.without)
         // The two will agree with each other, because this request waits for the other's grant.
         for (other, promise) in given

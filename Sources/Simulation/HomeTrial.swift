@@ -100,7 +100,7 @@ public struct HomeTrial {
         seed: UInt64, flaw: Flaw? = nil, tell: ((String) -> Void)? = nil
     ) throws(Finding) -> Counts {
         var trial = HomeTrial(seed: seed, flaw: flaw, tell: tell)
-        if trial.random.once(in: 16) { try trial.endureOneMember() } else { try trial.storm() }
+        if trial.random.once(in: 12) { try trial.endureOneMember() } else { try trial.storm() }
         try trial.mend()
         return trial.counts
     }
@@ -109,7 +109,7 @@ public struct HomeTrial {
         (self.seed, self.flaw, self.tell) = (seed, flaw, tell)
         random = Random(seed: seed)
         let count = [3, 3, 4, 5][random.below(4)]
-        let skewMsMax = [1, 300, 5000][random.below(3)]
+        let skewMsMax = [1, 300, 9000, 9000][random.below(4)]
         let marks = Dictionary(uniqueKeysWithValues: (0..<count).map { (Origin($0), Mark(1, 0)) })
         for me in 0..<count {
             let node = Node(
@@ -150,6 +150,10 @@ public struct HomeTrial {
             self.isLossy = isLossy && !isAlone
             for me in nodes.indices { nodes[me].idleTurns = [2, 8, 400, 400][random.below(4)] }
             try pass(ms(below: 3000))
+            // A plain write to another key moves the clocks without the home.
+            let writer = random.below(nodes.count)
+            if nodes[writer].fault == nil { append(nil, toChainOf: writer) }
+            try pass(ms(below: 150))
             let home = random.once(in: 2) ? nodes.indices.first(where: mayWrite) : nil
             inflict(fault, on: home ?? random.below(nodes.count))
             for me in nodes.indices where random.once(in: 2) { nodes[me].idleTurns = 8 }
@@ -261,21 +265,20 @@ public struct HomeTrial {
             for other in nodes.indices { nodes[me].run.peers[other].heardMs = now }
         }
         nodes[me].run.turnMs = now
-        let due = nodes[me].inbox.filter { $0.dueMs <= now }
-        nodes[me].inbox.removeAll { [now] in $0.dueMs <= now }
-        for (_, other, message) in due { receive(message, from: other, by: me, at: localMs) }
         if let (dueMs, output) = nodes[me].run.barrier, now >= dueMs {
             nodes[me].run.barrier = nil
             if case .arrive(_, let afterMs) = output {
-                nodes[me].disk.clock = max(nodes[me].disk.clock, (afterMs + 1) * Self.stampsPerMs)
-                if nodes[me].run.home.arrived() { counts.arrivals += 1 }
+                if nodes[me].run.home.arrived() {
+                    nodes[me].disk.clock = max(nodes[me].disk.clock, afterMs * Self.stampsPerMs)
+                    counts.arrivals += 1
+                }
             } else {
                 nodes[me].run.home.left()
             }
         }
-        // A plain write to another key moves the clocks without the home.
-        if random.once(in: 200) { append(nil, toChainOf: me) }
-        if random.once(in: nodes[me].idleTurns) { nodes[me].run.wantedSinceMs = nodes[me].run.wantedSinceMs ?? now }
+        if random.once(in: nodes[me].idleTurns) {
+            nodes[me].run.wantedSinceMs = nodes[me].run.wantedSinceMs ?? now
+        }
         if mayWrite(me) {
             if let other = nodes.indices.first(where: { $0 != me && mayWrite($0) }) {
                 throw Finding(seed: seed, what: "home: nodes \(me) and \(other) may both write")
@@ -283,8 +286,12 @@ public struct HomeTrial {
             if nodes[me].run.wantedSinceMs != nil { write(me) }
         }
         if nodes[me].run.wantedSinceMs != nil { nodes[me].run.home.want(anew: false, at: localMs) }
+        // No write comes between a merge and the tick that sees its stamps.
+        let due = nodes[me].inbox.filter { $0.dueMs <= now }
+        nodes[me].inbox.removeAll { [now] in $0.dueMs <= now }
+        for (_, other, message) in due { receive(message, from: other, by: me, at: localMs) }
         let isSick = nodes[me].fault == .sick || nodes[me].run.home.isOverdue(at: localMs)
-        tick(me, isSick: isSick, at: localMs)
+        tick(me, at: localMs)
         tendWaits(me)
         guard (now / Self.stepMs + Int64(me)) % 10 == 0 else { return }
         for other in nodes.indices {
@@ -316,7 +323,7 @@ public struct HomeTrial {
         }
     }
 
-    private mutating func tick(_ me: Int, isSick: Bool, at localMs: Int64) {
+    private mutating func tick(_ me: Int, at localMs: Int64) {
         var outlook = Home.Outlook(living: [], marks: nodes[me].disk.marks, isCaughtUp: true)
         for (other, peer) in nodes[me].run.peers.enumerated()
         where other != me && now - peer.heardMs <= Self.silenceMs && !peer.isSick {
@@ -324,7 +331,7 @@ public struct HomeTrial {
             if outlook.marks[Origin(other)] ?? peer.end < peer.end { outlook.isCaughtUp = false }
         }
         outlook.needsMajority = true
-        outlook.isSick = isSick
+        outlook.isSick = nodes[me].fault == .sick
         outlook.hasUnchainedWrites = nodes[me].fault == .neverGrants
         outlook.stampMs = max(now + nodes[me].skewMs, nodes[me].disk.clock / Self.stampsPerMs)
         for output in nodes[me].run.home.tick(at: localMs, outlook) {
