@@ -11,67 +11,41 @@ import Testing
         Home.Outlook(living: living, marks: marks, isCaughtUp: true)
     }
 
+    private static func majority(_ living: Set<Origin>) -> Home.Outlook {
+        var outlook = outlook(living)
+        outlook.needsMajority = true
+        return outlook
+    }
+
+    /// Node 1, long after its start.
+    private static var idle: Home { Home(1, silenceMs: 1500, firstTicket: 0, at: -9000) }
+
     /// Node 1, after it has asked at time 0 with ticket 1.
     private static func asking(_ living: Set<Origin>) -> Home {
-        var home = Home(1)
+        var home = idle
         home.want(anew: true, at: 0)
-        #expect(
-            home.tick(at: 0, outlook(living))
-                == living.sorted().map { .send(.ask(ticket: 1), to: $0) })
+        let asks = living.sorted().map { Home.Output.send(.ask(ask(1)), to: $0) }
+        #expect(home.tick(at: 0, outlook(living)) == asks)
         return home
     }
 
-    @Test func `one node decides at a time and has all earlier writes, however notes travel`()
+    private static func ask(_ ticket: UInt64, without: [Origin] = [], stampMs: Int64 = 0) -> Ask {
+        var ask = Ask(ticket: ticket, without: without)
+        (ask.leaseMs, ask.stampMs) = (1125, stampMs)
+        return ask
+    }
+
+    @Test func `one node writes at a time, and what a majority confirmed survives any storm`()
         throws
     {
-        for seed in UInt64(0)..<20 {
-            var random = Random(seed: seed)
-            var homes = (0...3).map { Home(Origin($0)) }
-            var marks = Array(repeating: Self.start, count: 4)
-            var written = Self.start
-            var network: [(to: Int, bytes: [UInt8])] = []
-            var decider: Origin?
-            for now in stride(from: Int64(0), to: Home.patienceMs, by: 10) {
-                let node = 1 + random.below(3)
-                let me = Origin(node)
-                if random.once(in: 5) { homes[node].want(anew: random.once(in: 4), at: now) }
-                if random.once(in: 3) { marks[node] = written }
-                if !network.isEmpty {
-                    let place = random.below(network.count)
-                    let (to, bytes) =
-                        random.once(in: 8) ? network[place] : network.remove(at: place)
-                    let (sender, note) = try #require(Note.unpack(bytes))
-                    if case .ask(let ticket) = note { homes[to].asked(by: sender, ticket: ticket) }
-                    if case .grant(let ticket, let marks) = note {
-                        homes[to].granted(by: sender, ticket: ticket, marks: marks)
-                    }
-                }
-                let living = Set(written.keys).subtracting([me])
-                for output in homes[node].tick(at: now, Self.outlook(living, marks[node])) {
-                    switch output {
-                    case .send(let note, let to):
-                        if !random.once(in: 8) { network.append((Int(to), note.packed(from: me))) }
-                    case .arrive:
-                        let isHere = homes[node].arrived()
-                        try #require(
-                            isHere && decider == nil && marks[node] == written, "seed \(seed)")
-                        decider = me
-                        written[me]?.position += 1
-                        marks[node] = written
-                    case .leave:
-                        decider = nil
-                        homes[node].left()
-                    case .passedOver: Issue.record("seed \(seed)")
-                    }
-                }
-            }
-            #expect(written.values.allSatisfy { $0.position >= 10 }, "seed \(seed): \(written)")
-        }
+        var counts = HomeTrial.Counts()
+        for seed in 0..<EventualTests.seeds / 10 { counts.add(try HomeTrial.run(seed: seed)) }
+        #expect(counts.confirmed > 500 && counts.faults > 40, "\(counts)")
     }
 
     @Test func `a node that is cut off goes on without a majority, until a member returns`() {
         var home = Self.asking([2, 3])
-        #expect(home.tick(at: 1, Self.outlook([])) == [.arrive(hasMajority: false)])
+        #expect(home.tick(at: 1, Self.outlook([])) == [.arrive(hasMajority: false, afterMs: 0)])
         #expect(home.arrived() == true)
         #expect(home.tick(at: 2, Self.outlook([])) == [])
         #expect(home.tick(at: 3, Self.outlook([2])) == [.leave])
@@ -79,25 +53,28 @@ import Testing
 
     @Test func `a node has no majority while it lacks the writes of a dead member`() {
         var home = Self.asking([2])
-        home.granted(by: 2, ticket: 1, marks: [3: Mark(1, 7)])
+        _ = home.receive(.grant(Grant(ticket: 1, marks: [3: Mark(1, 7)])), from: 2, at: 1)
         #expect(home.tick(at: 1, Self.outlook([2])) == [])
-        #expect(home.tick(at: 5000, Self.outlook([2])) == [.arrive(hasMajority: false)])
+        #expect(
+            home.tick(at: 5000, Self.outlook([2])).last == .arrive(hasMajority: false, afterMs: 0))
     }
 
     @Test func `a member that never grants does not stop the others for ever`() {
         var home = Self.asking([2])
         let outputs = home.tick(at: Home.patienceMs, Self.outlook([2]))
-        #expect(outputs.suffix(2) == [.passedOver(2), .arrive(hasMajority: false)])
+        #expect(outputs.last == .passedOver(2))
+        let next = home.tick(at: Home.patienceMs + 1, Self.outlook([2]))
+        #expect(next.last == .arrive(hasMajority: false, afterMs: 0))
     }
 
     @Test func `doubt restarts the timeout and lets others go first`() {
         var home = Self.asking([2])
         home.doubt(at: 5000)
-        home.asked(by: 2, ticket: 9)
+        _ = home.receive(.ask(Ask(ticket: 9)), from: 2, at: 5000)
         var behind = Self.outlook([2])
         behind.isCaughtUp = false
         let granted = home.tick(at: 5000, behind)
-        #expect(granted == [.send(.grant(ticket: 9, marks: Self.start), to: 2)])
+        #expect(granted == [.send(.grant(Grant(ticket: 9, marks: Self.start)), to: 2)])
         let early = home.tick(at: Home.patienceMs, behind)
         #expect(!early.contains(.passedOver(2)))
         let late = home.tick(at: 5000 + Home.patienceMs, behind)
@@ -105,20 +82,95 @@ import Testing
     }
 
     @Test func `a member grants only once its chain has all its writes`() {
-        var home = Home(1)
-        home.asked(by: 2, ticket: 9)
+        var home = Self.idle
+        _ = home.receive(.ask(Ask(ticket: 9)), from: 2, at: 0)
         var outlook = Self.outlook([2])
         outlook.hasUnchainedWrites = true
         let early = home.tick(at: 0, outlook)
         #expect(early.isEmpty)
         let late = home.tick(at: 1, Self.outlook([2]))
-        #expect(late == [.send(.grant(ticket: 9, marks: Self.start), to: 2)])
+        #expect(late == [.send(.grant(Grant(ticket: 9, marks: Self.start)), to: 2)])
+    }
+
+    @Test func `a member that cannot grant is overdue and refuses writes, until it can`() {
+        var (home, stuck) = (Self.idle, Self.majority([2, 3]))
+        stuck.hasUnchainedWrites = true
+        _ = home.receive(.ask(Self.ask(9)), from: 2, at: 0)
+        _ = home.tick(at: 13_999, stuck)
+        #expect(!home.isOverdue(at: 13_999) && home.block == nil)
+        _ = home.tick(at: 14_000, stuck)
+        #expect(home.isOverdue(at: 14_000) && home.block == .noMajority)
+        _ = home.tick(at: 20_000, Self.majority([2, 3]))
+        #expect(!home.isOverdue(at: 20_000))
+    }
+
+    @Test func `a member that waits for a third one is not overdue`() {
+        var home = Self.asking([2, 3])
+        for now in stride(from: Int64(0), through: 14_500, by: 100) {
+            _ = home.receive(.ask(Self.ask(9)), from: 2, at: now)
+            #expect(!home.isOverdue(at: now))
+            _ = home.tick(at: now, Self.majority([2, 3]))
+        }
+    }
+
+    @Test func `a request that its sender has given up holds up nobody`() {
+        var home = Self.idle
+        _ = home.receive(.ask(Self.ask(1)), from: 2, at: 0)
+        _ = home.tick(at: 0, Self.majority([2, 3]))
+        _ = home.receive(.ask(Self.ask(2, without: [2])), from: 3, at: 0)
+        _ = home.receive(.ask(Self.ask(3)), from: 2, at: 1200)
+        let outputs = home.tick(at: 1200, Self.majority([2]))
+        #expect(outputs == [.send(.grant(Grant(ticket: 3, marks: Self.start)), to: 2)])
+    }
+
+    @Test func `the next home writes after the former one, although a request came late`() {
+        var home = Self.idle
+        for note in [Note.ask(Self.ask(1)), .renew(Self.ask(1, stampMs: 700)), .ask(Self.ask(1))] {
+            _ = home.receive(note, from: 2, at: 0)
+            _ = home.tick(at: 0, Self.majority([2, 3]))
+        }
+        _ = home.receive(.ask(Self.ask(2, without: [2])), from: 3, at: 2000)
+        let grant = Grant(ticket: 2, marks: Self.start, afterMs: 700 + 1125)
+        #expect(home.tick(at: 2000, Self.majority([3])) == [.send(.grant(grant), to: 3)])
+    }
+
+    @Test func `the home asks again when a faster clock moves its stamps`() {
+        var (home, outlook) = (Self.asking([2]), Self.majority([2]))
+        _ = home.receive(.grant(Grant(ticket: 1, marks: Self.start)), from: 2, at: 1)
+        #expect(home.tick(at: 1, outlook) == [.arrive(hasMajority: true, afterMs: 0)])
+        #expect(home.arrived() == true)
+        outlook.stampMs = 1000
+        #expect(home.tick(at: 2, outlook) == [])
+        outlook.stampMs = 3000
+        #expect(home.tick(at: 3, outlook) == [.leave])
+    }
+
+    /// Each note of this version, its form in the version without leases, and how much that lacks.
+    private static let longer: [(note: Note, former: Note, addedBytes: Int)] = [
+        (.ask(ask(1, without: [3], stampMs: 5)), .ask(Ask(ticket: 1)), 29),
+        (
+            .grant(Grant(ticket: 1, marks: start, askedMs: 2, afterMs: 3, bypass: 4)),
+            .grant(Grant(ticket: 1, marks: start)), 24
+        ),
+        (.receipt(Mark(2, 3), bypass: 4), .receipt(Mark(2, 3), bypass: 0), 8),
+    ]
+
+    @Test func `a note of the former version is understood`() {
+        for (note, former, addedBytes) in Self.longer {
+            let bytes = note.packed(from: 9)
+            #expect(Note.unpack(bytes)?.note == note)
+            for count in bytes.indices {
+                let expected = count == bytes.count - addedBytes ? former : nil
+                #expect(Note.unpack(Array(bytes[..<count]))?.note == expected)
+            }
+        }
     }
 
     @Test func `a note that is cut short is no note`() {
         let mark = Mark(2, 3)
         let notes: [Note] = [
-            .ask(ticket: 1), .grant(ticket: 1, marks: Self.start), .check(mark), .receipt(mark),
+            .check(mark), .renewed(ticket: 1, askedMs: 2),
+            .health(.overdue, .init(systemMs: 1, usedMs: 2, stampMs: 3)),
             .farewell, .resend(after: mark), .askEnd(id: 4), .end(id: 4, mark),
             .askSubscribers(id: 4, table: [1], key: [2]), .subscribers(id: 4, 5),
         ]

@@ -1,0 +1,46 @@
+import Cluster
+import Testing
+
+@Suite("A member's time of day") struct ClusterClockTests {
+    private static let dayMs: Int64 = 86_400_000
+    private static let hourMs: Int64 = 3_600_000
+
+    /// A clock at its start, which then hears members whose clocks are ahead by these times.
+    private static func clock(hearing aheadMs: [Int64]) -> ClusterClock {
+        var clock = ClusterClock(systemMs: dayMs, at: 0)
+        for (place, ms) in aheadMs.map({ dayMs + $0 }).enumerated() {
+            clock.note(.init(systemMs: ms, usedMs: ms, stampMs: ms), of: Origin(place + 2), at: 0)
+        }
+        return clock
+    }
+
+    @Test(
+        arguments: [
+            (900, [], 900), (hourMs, [], 0), (-hourMs, [0, 0], 0), (hourMs, [hourMs, 0], 0),
+            (hourMs, [hourMs, hourMs], hourMs),
+        ] as [(Int64, [Int64], Int64)])
+    func `takes a large step only when most other members agree`(
+        stepMs: Int64, others: [Int64], takenMs: Int64
+    ) {
+        var clock = Self.clock(hearing: others)
+        let usedMs = clock.tick(
+            systemMs: Self.dayMs + 100 + stepMs, stampMs: Self.dayMs, at: 100, silenceMs: 1500)
+        #expect(usedMs == Self.dayMs + 100 + takenMs)
+    }
+
+    @Test(
+        arguments: [
+            ([], 0, false), ([59_000, 59_000], 0, false), ([hourMs, 0], 0, false),
+            ([61_000, -61_000], 0, true), ([0, 0], hourMs, true),
+        ] as [([Int64], Int64, Bool)])
+    func `is far when it or its stamps are over a minute from most that it hears`(
+        others: [Int64], stampAheadMs: Int64, isFar: Bool
+    ) {
+        var clock = Self.clock(hearing: others)
+        let stampMs = Self.dayMs + stampAheadMs
+        _ = clock.tick(systemMs: Self.dayMs, stampMs: stampMs, at: 0, silenceMs: 1500)
+        #expect(clock.isFar == isFar)
+        _ = clock.tick(systemMs: Self.dayMs + 2000, stampMs: stampMs, at: 2000, silenceMs: 1500)
+        #expect(!clock.isFar)
+    }
+}
