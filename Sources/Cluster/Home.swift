@@ -148,6 +148,10 @@ public struct Home: Sendable {
         case .ask(let theirs):
             highest = max(highest, theirs.ticket)
             promises.stopRenewing(theirs.without)
+            // A member that has passed this node over grants nothing until it gets a grant.
+            if phase == .asking, theirs.without.contains(me), theirs.ticket >= ask.ticket {
+                phase = .away
+            }
             if let place = requests.firstIndex(where: { $0.origin == origin }) {
                 (requests[place].ask, requests[place].atMs) = (theirs, now)
             } else {
@@ -224,12 +228,15 @@ public struct Home: Sendable {
             return outputs + [.leave]
         }
         if !outlook.hasUnchainedWrites { grantRequests(at: now, outlook, &outputs) }
-        guard let sinceMs = wantedSinceMs else { return outputs }
+        guard var sinceMs = wantedSinceMs else { return outputs }
         if phase == .asking, consulted != outlook.living { phase = .away }
         // A node that cannot catch up asks anyway, while a third of the timeout is left for the
         // answers.
         if phase == .away, outlook.isCaughtUp || now - sinceMs >= Self.patienceMs * 2 / 3 {
             beginAsking(at: now, outlook)
+            // A repeated request gets that third too: leases may have to expire first.
+            sinceMs = max(sinceMs, now - Self.patienceMs * 2 / 3)
+            wantedSinceMs = sinceMs
         }
         if phase == .asking { collect(at: now, waitedMs: now - sinceMs, heard, outlook, &outputs) }
         return outputs
@@ -341,8 +348,6 @@ public struct Home: Sendable {
         }
         for origin in late { passedOver[origin] = Mark(.max, .max) }
         outputs += late.map(Output.passedOver)
-        // The next request needs time for their leases to expire.
-        wantedSinceMs = now - Self.patienceMs * 2 / 3
     }
 
     private mutating func arrive(

@@ -113,6 +113,20 @@ import Testing
         }
     }
 
+    @Test func `a node that was passed over lets that member go first`() {
+        var home = Self.asking([2, 3])
+        _ = home.receive(.ask(Self.ask(9, without: [1])), from: 2, at: 1)
+        let outputs = home.tick(at: 1, Self.majority([2, 3]))
+        #expect(outputs.first == .send(.grant(Grant(ticket: 9, marks: Self.start)), to: 2))
+    }
+
+    @Test func `a member is not passed over just after the request has changed`() {
+        var home = Self.asking([2, 3])
+        _ = home.tick(at: 14_000, Self.outlook([2]))
+        #expect(!home.tick(at: 15_000, Self.outlook([2])).contains(.passedOver(2)))
+        #expect(home.tick(at: 19_000, Self.outlook([2])).contains(.passedOver(2)))
+    }
+
     @Test func `a request that its sender has given up holds up nobody`() {
         var home = Self.idle
         _ = home.receive(.ask(Self.ask(1)), from: 2, at: 0)
