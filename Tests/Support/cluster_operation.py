@@ -180,6 +180,35 @@ def a_start_with_less_memory_evicts_nothing_of_a_strong_table(nodes, spare):
 
 
 @LONG.append
+def config_set_turns_eviction_on_and_off_for_running_nodes(nodes, spare):
+    def fill(node, prefix):
+        for key in range(800):
+            node.redis("SETRANGE", f"{prefix}{key}", 50_000, "x")
+
+    with members(2, spare.command[:3]) as (large, small):
+        large.start(None, "--eviction", "lru").wait_ready()
+        small.start(large, "--max-memory", "32MiB").wait_ready()
+        fill(small, "a")
+        settle([large, small])
+        same((large.redis("DBSIZE") < 800, "memory limit reached" in large.log()), (True, False))
+        same(large.redis("CONFIG", "SET", "eviction", "none"), "OK")
+        same(refused(small, "SETRANGE", "long", 6_000_000, "x").split()[0], "OOM")
+        settle([large, small])
+        # The node joined with lru, but a start with less memory must not evict any more.
+        count = small.redis("DBSIZE")
+        small.drain()
+        small.start(None, "--max-memory", "24MiB").wait_ready()
+        same(small.redis("DBSIZE"), count)
+        settle([large, small])
+        same(large.redis("CONFIG", "SET", "eviction", "lru"), "OK")
+        eventually(lambda: small.redis("DBSIZE") < count, "the node does not evict")
+        fill(small, "b")
+    with members(1, [spare.command[0], "--consistency", "strong"]) as (node,):
+        node.start().wait_ready()
+        same("never evicted" in refused(node, "CONFIG", "SET", "eviction", "lru"), True)
+
+
+@LONG.append
 def a_flush_that_its_node_does_not_finish_reaches_the_others(nodes, spare):
     def ask(node, *words):
         return Redis(node).pipeline(("SELECT", 5), words)[1]
