@@ -78,7 +78,8 @@ import Keyspace
     /// The time of day for which each member was last out of reach.
     var absences: [Origin: ClosedRange<Int64>] = [:]
     /// When each table was last flushed here, until all members have passed that stamp.
-    var flushes: [TableNumber: Stamp] = [:]
+    /// nil stands for all of Redis' databases, also those that this shard does not know yet.
+    var flushes: [TableNumber?: Stamp] = [:]
 
     /// Strong requests, oldest first. The last draft covers a prefix of this list.
     var requests: [StrongRequest] = []

@@ -199,10 +199,7 @@ extension Shard {
             expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
         let absence = store.peers.absences[record.stamp.origin]
         if let absence { countLoss(of: key, to: record.stamp, during: absence) }
-        // A flush here could not delete the keys that only an absent member had.
-        let flush = store.peers.flushes[table].flatMap {
-            $0.milliseconds < absence?.upperBound ?? .min ? $0 : nil
-        }
+        let flush = absence.flatMap { lastFlush(of: table, before: $0.upperBound) }
         if let cleared = store.keyspace.clearedUpTo(table) ?? flush {
             store.keyspace.takeOutCleared(key, at: turn.wallMs)
             store.peers.isMerging = false
@@ -228,6 +225,16 @@ extension Shard {
             store.keyspace.forget(key, upTo: record.stamp)
         }
         if applied == .taken, table < ReservedTable.count { takeEffect(record, in: table) }
+    }
+
+    /// A flush could not delete the keys that only an absent member had.
+    private func lastFlush(of table: TableNumber, before endMs: Int64) -> Stamp? {
+        let ofAll = store.peers.flushes[nil].flatMap { stamp in
+            let databases = 0..<Int64(RESPDatabases.count)
+            return databases.contains { store.tables.number(ofDatabase: $0) == table } ? stamp : nil
+        }
+        return [ofAll, store.peers.flushes[table]].compactMap { $0 }
+            .filter { $0.milliseconds < endMs }.max()
     }
 
     /// Counts a write of this node that a later one replaces, if neither node heard the other.

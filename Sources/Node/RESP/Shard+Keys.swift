@@ -620,6 +620,7 @@ extension Shard {
         if facts.command == .flushdb {
             clear(context.table)
         } else {
+            noteFlush(of: nil)
             for database in 0..<Int64(RESPDatabases.count) {
                 if let table = store.tables.number(ofDatabase: database) { clear(table) }
             }

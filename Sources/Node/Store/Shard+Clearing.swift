@@ -55,11 +55,15 @@ extension Shard {
     /// cleared.
     private static var clearingRetryMs: UInt64 { 5 }
 
+    /// Remembers a flush for the keys that only an absent member has. nil: FLUSHALL.
+    mutating func noteFlush(of table: TableNumber?) {
+        guard isInCluster else { return }
+        store.peers.flushes[table] = Stamp(
+            milliseconds: turn.wallMs - 1, counter: 0, origin: store.peers.origin)
+    }
+
     mutating func clear(_ table: TableNumber) {
-        if isInCluster {
-            store.peers.flushes[table] = Stamp(
-                milliseconds: turn.wallMs - 1, counter: 0, origin: store.peers.origin)
-        }
+        noteFlush(of: table)
         if store.keyspace.count(of: table) > Self.clearedAtOnceMax, clearByMark(table) { return }
         var left = store.keyspace.count(of: table)
         while left > 0 {
