@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures three nodes on this machine, beside a single node and the bare engine.
 
-    bench-scripts/cluster.py [--smoke] [heard] [eventual] [strong] [small] [rolling] [join]
+    bench-scripts/cluster.py [--smoke] [heard] [eventual] [home] [strong] [small] [rolling] [join]
 
 NEEDLETAIL names the binary (default: .build/release/needletail). needletail-bench lies beside it, and
 ./dev engine has fetched the engine. --smoke only tries the script, with small numbers.
@@ -34,7 +34,7 @@ from urllib.request import urlopen
 
 top = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 sys.path.insert(0, os.path.join(top, "Tests/Support"))
-from cluster_nodes import ADMIN, Member, eventually, free_port  # noqa: E402
+from cluster_nodes import ADMIN, Member, Redis, eventually, free_port  # noqa: E402
 from cluster_promises import log_in, same, settle  # noqa: E402
 from cluster_strong import Strong, await_majority, make_strong  # noqa: E402
 from durable_node import Connection, request  # noqa: E402
@@ -159,6 +159,21 @@ def eventual():
     report("write on a single node at 1,000 a second, p50 ms", alone)
     report("eventual write on one of three, p50 ms", member)
     report("  ratio", member / alone, "<= 1.2")
+
+
+def home():
+    """INCR brings the home to a node. The SET after it is timed, on that node or on another."""
+    def set_ms(home, writer):
+        home("INCR", "n")
+        began = now()
+        same(writer("SET", "k", VALUE), "OK")
+        return 1000 * (now() - began)
+    with cluster() as nodes:
+        one, two = map(Redis, nodes[:2])
+        rounds = [[median(set_ms(one, writer) for _ in range(1000 // SHARE)) for writer in [one, two]] for _ in range(3)]
+    at_home, elsewhere = map(median, zip(*rounds))
+    report("SET over RESP at the home, p50 ms", at_home)
+    report("SET on a node that is not the home, p50 ms", elsewhere)
 
 
 class Engine(Connection):
@@ -430,7 +445,7 @@ def join():
 
 
 if __name__ == "__main__":
-    parts = {part.__name__: part for part in [heard, eventual, strong, small, rolling, join]}
+    parts = {part.__name__: part for part in [heard, eventual, home, strong, small, rolling, join]}
     names = [word for word in sys.argv[1:] if word != "--smoke"] or list(parts)
     if set(names) - set(parts):
         sys.exit(__doc__)

@@ -130,6 +130,9 @@ static const unsigned char service_md[] = {
 static const unsigned char cluster_md[] = {
 #embed "../../docs/cluster.md"
 };
+static const unsigned char cluster_guarantees_md[] = {
+#embed "../../docs/cluster-guarantees.md"
+};
 static const unsigned char access_md[] = {
 #embed "../../docs/access.md"
 };
@@ -225,6 +228,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/websocket.md", MARKDOWN, websocket_md),
     FILE("/assets/docs/clients.md", MARKDOWN, clients_md),
     FILE("/assets/docs/cluster.md", MARKDOWN, cluster_md),
+    FILE("/assets/docs/cluster-guarantees.md", MARKDOWN, cluster_guarantees_md),
     FILE("/assets/docs/access.md", MARKDOWN, access_md),
     FILE("/assets/docs/postgresql.md", MARKDOWN, postgresql_md),
     FILE("/assets/docs/service.md", MARKDOWN, service_md),

@@ -68,8 +68,7 @@ class Member:
                 os.mkdir(self.directory + ".disk")
                 self.disk = Mount(self.directory + ".disk", "ext4", 2000)
                 self.directory = os.path.join(self.disk.path, "data")
-        self.command = [*command, "--dir", self.directory, "--shards", str(number % 3 + 1),
-                        "--node-id", self.name]
+        self.command = [*command, "--shards", str(number % 3 + 1), "--node-id", self.name]
         self.host, self.port = "127.0.0.1", free_port()
         self.process = self.network = None
         self.inside = ""
@@ -83,16 +82,23 @@ class Member:
                 f" && ip link set v{number} master hub up && {self.inside} sh -c 'ip link set lo up"
                 f" && ip addr add {self.host}/24 dev eth0 && ip link set eth0 up'")
 
+    @property
+    def address(self):
+        return f"{self.host}:{self.port}"
+
     def start(self, member=None, *options):
+        """A variable that `environment` sets to None is left out."""
         listen = f"{'0.0.0.0' if self.network else self.host}:{self.port}"
-        join = [f"{member.host}:{member.port}"] if member else []
+        join = [member.address] if member else []
+        environment = {"PATH": os.environ["PATH"], "NEEDLETAIL_SIGNUP": "open", "ADMIN_PASSWORD": ADMIN,
+                       "NEEDLETAIL_RATE": "1000000/s,1000000", "CLUSTER_SECRET": "a secret of the tests",
+                       **self.environment}
+        self.log_start = len(self.log())
         with open(self.log_path, "ab") as log:
             self.process = subprocess.Popen(
-                [*self.inside.split(), *self.command, *options, listen, *join],
+                [*self.inside.split(), *self.command, "--dir", self.directory, *options, listen, *join],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                env={"PATH": os.environ["PATH"], "NEEDLETAIL_SIGNUP": "open", "ADMIN_PASSWORD": ADMIN,
-                     "NEEDLETAIL_RATE": "1000000/s,1000000", "CLUSTER_SECRET": "a secret of the tests",
-                     **self.environment})
+                env={name: value for name, value in environment.items() if value is not None})
         return self
 
     def wait_ready(self):
@@ -101,11 +107,20 @@ class Member:
                 raise Failure(f"{self.name} ended with {self.process.returncode}")
             return self.ask("GET", "/ready").status == 200
         eventually(is_ready, f"{self.name} does not become ready")
+        return self
 
     def log(self):
         with suppress(FileNotFoundError), open(self.log_path, errors="replace") as file:
             return file.read()
         return ""
+
+    def ends_with(self, words):
+        """This run ends with code 1, and its log has these words."""
+        if (code := self.process.wait(PATIENCE_S)) != 1 or words not in self.log()[self.log_start:]:
+            raise Failure(f"{self.name} ended with {code}, and should end with 1 and say: {words}")
+
+    def print_log(self):
+        print(f"--- {self.name}", *self.log().splitlines()[-12:], sep="\n")
 
     def signal(self, number):
         """Sends a signal to the node and its engine, as if it hit their machine. Returns the engine's pid."""

@@ -22,7 +22,12 @@ def members(count, command):
         nodes = [Member(number, command, folder, False) for number in range(1, count + 1)]
         for node in nodes:
             stack.callback(node.kill)
-        yield nodes
+        try:
+            yield nodes
+        except Exception:
+            for node in nodes:
+                node.print_log()
+            raise
 
 
 @contextmanager
@@ -46,21 +51,17 @@ def gauge(node, name):
     return next((int(line.split()[1]) for line in lines if line.startswith(f"needletail_cluster_{name} ")), None)
 
 
-def does_not_start(node, words):
-    same((node.process.wait(PATIENCE_S), words in node.log()), (1, True))
-
-
 @BRIEF.append
 def nodes_share_an_engine_and_make_all_tables_strong(nodes, spare):
     binary, _, program = spare.command[:3]
     with members(2, [binary, "--consistency", "strong", "--ttl", "10s"]) as (one, two), ExitStack() as engines:
         small, fit = [engines.enter_context(shared_engine(program, payload)) for payload in ["1MB", "16MB"]]
-        does_not_start(one.start(None, "--engine", fit), "NEEDLETAIL_ENGINE")
+        one.start(None, "--engine", fit).ends_with("NEEDLETAIL_ENGINE")
         one.environment["NEEDLETAIL_ENGINE"], two.environment["NEEDLETAIL_ENGINE"] = fit, small
         one.start().wait_ready()
         admin = log_in(one, "admin", ADMIN)
-        does_not_start(two.start(one), "max_payload")
-        does_not_start(two.start(one, "--engine", program), "--engine nats://")
+        two.start(one).ends_with("max_payload")
+        two.start(one, "--engine", program).ends_with("--engine nats://")
         two.environment = one.environment
         two.start(one).wait_ready()
         await_majority([one, two])
@@ -76,7 +77,7 @@ def nodes_share_an_engine_and_make_all_tables_strong(nodes, spare):
         eventually(lambda: two.ask("GET", "/membership?detail=1").json[f"{one.host}:{one.port}"]["leader"], "nobody leads")
         same((os.path.exists(one.directory + "/engine"), "unspoken" in one.log() + two.log()), (False, False))
         two.kill()
-        does_not_start(two.start(None, "--consistency", "eventual"), "--consistency strong")
+        two.start(None, "--consistency", "eventual").ends_with("--consistency strong")
 
         # Without the engine, the node cannot know that a table is absent.
         engines.close()
@@ -104,9 +105,9 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
         ann, admin = log_in(one, "ann"), log_in(one, "admin", ADMIN)
         one.expect(201, "PUT", "/old/key/k", {"value": 1}, admin)
         one.expect(200, "PUT", "/own", {"read": "public"}, admin)
-        does_not_start(two.start(one, "--signup", "closed"), "--signup open: leave out --signup")
+        two.start(one, "--signup", "closed").ends_with("--signup open: leave out --signup")
         os.rename(keys, keys + ".away")
-        does_not_start(two.start(one), "cannot read")
+        two.start(one).ends_with("cannot read")
         os.rename(keys + ".away", keys)
         same(len(one.ask("GET", "/membership").json), 1)
         two.start(one).wait_ready()
@@ -137,7 +138,7 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
                 same(redis.pipeline(("AUTH", "ann", "a secret"), ("EVAL", "return 1", 0)), ["OK", 1])
         together(check, [one, two])
         one.drain()
-        does_not_start(one.start(None, "--table-read", "public"), "leave out --table-read")
+        one.start(None, "--table-read", "public").ends_with("leave out --table-read")
         two.kill()
         together(Member.wait_ready, [one.start(None, "--table-read", "authenticated"), two.start()])
         together(check, [one, two])
@@ -146,7 +147,7 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
             two.start(None, *flags).wait_ready()
             same(option(two, "token-issuer"), "them")
         two.kill()
-        does_not_start(two.start(None, "--token-keys", keys + ".typo"), ".typo")
+        two.start(None, "--token-keys", keys + ".typo").ends_with(".typo")
         two.start().wait_ready()
 
 
@@ -309,7 +310,7 @@ def a_member_does_not_start_with_another_secret_unless_all_change_it(nodes, spar
         two.start(one).wait_ready()
         two.drain()
         one.environment = two.environment = {"CLUSTER_SECRET": "another secret of the tests"}
-        does_not_start(two.start(), "it differs from the last start's")
+        two.start().ends_with("it differs from the last start's")
         one.drain()
         for node in one, two:
             os.remove(node.directory + "/engine/engine.conf")
@@ -368,7 +369,7 @@ def a_forgotten_member_that_returns_stops(nodes, spare):
         eventually(lambda: one.hears() == 2, "it is not declared dead")
         same(one.redis("CLUSTER", "FORGET", three.name), "OK")
         eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
-        same((three.start().process.wait(PATIENCE_S), "removed from the cluster" in three.log()), (0, True))
+        three.start().ends_with("removed from the cluster")
 
 
 @LONG.append
@@ -384,7 +385,7 @@ def a_forgotten_member_does_not_serve_through_a_long_drain(nodes, spare):
             same(one.redis("CLUSTER", "FORGET", three.name), "OK")
             eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
             three.signal(signal.SIGCONT)
-            same(three.process.wait(PATIENCE_S), 0)
+            three.ends_with("removed from the cluster")
 
 
 @BRIEF.append

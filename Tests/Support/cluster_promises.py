@@ -1,4 +1,4 @@
-"""What docs/cluster.md promises, tried on three nodes. Each test leaves all of them running."""
+"""What docs/cluster-guarantees.md promises, tried on three nodes. Each test leaves all of them running."""
 import os
 import re
 import signal
@@ -22,6 +22,14 @@ def refused(node, *words):
     except Refusal as refusal:
         return str(refusal)
     raise Failure(f"{words[0]} was not refused")
+
+
+def is_down(node, *words):
+    return refused(node, *words).startswith("CLUSTERDOWN")
+
+
+def await_minority(node):
+    eventually(lambda: node.hears() == 1 and node.ask("GET", "/ready").status == 503, f"{node.name} stays ready")
 
 
 def log_in(node, name, secret="a secret"):
@@ -279,7 +287,9 @@ def a_node_that_is_cut_off_gives_no_name_and_revives_no_key(nodes, spare):
     alone.expect(200, "GET", "/v1/kv", headers=key)
     alone.expect(503, "POST", "/auth/grace", {"secret": "of a thief"})
     alone.expect(503, "PUT", "/notes", {"read": "public"}, admin)
-    same(Redis(alone).pipeline(("INCR", "alone"), ("WAIT", 1, 1500)), [1, 0])
+    await_minority(alone)
+    same([is_down(alone, "INCR", "alone"), is_down(alone, "DEL", "alone")], [True, True])
+    same(Redis(alone).pipeline(("SET", "alone", 1), ("WAIT", 1, 1500)), ["OK", 0])
     same(refused(alone, "CLUSTER", "FORGET", others[0].name).split()[0], "CLUSTERDOWN")
     token = others[0].expect(201, "PUT", "/t/key/far", {"value": 1}, admin).headers["x-needletail-token"]
     alone.expect(503, "GET", "/t/key/far", headers=[f"X-Needletail-Token: {token}"])
@@ -337,17 +347,20 @@ def a_node_gets_the_writes_of_one_that_died_while_it_was_away(nodes, spare):
 
 
 @LONG.append
-def two_of_four_go_on_and_a_dead_member_is_forgotten(nodes, spare):
+def two_of_four_are_ready_but_no_majority_and_a_dead_member_is_forgotten(nodes, spare):
     spare.start(nodes[1]).wait_ready()
     same(spare.redis("INCR", "half"), 1)
     settle([*nodes, spare])
     spare.wipe()
     together(lambda node: node.kill(), nodes[1:])
-    same(nodes[0].redis("INCR", "half"), 2)
+    await_minority(nodes[0])
+    same(is_down(nodes[0], "INCR", "half"), True)
     nodes[1].start().wait_ready()
-    same(nodes[1].redis("INCR", "half"), 3)
+    nodes[0].wait_ready()
+    same([is_down(nodes[1], "INCR", "half"), nodes[1].redis("SET", "plain", 1)], [True, "OK"])
     nodes[2].start().wait_ready()
     eventually(lambda: nodes[0].hears() == 3, "it is not declared dead")
+    same(nodes[0].redis("INCR", "half"), 2)
     same(nodes[0].redis("CLUSTER", "FORGET", spare.name), "OK")
     for node in nodes:
         eventually(lambda: len(node.ask("GET", "/membership").json) == 3, "it is still a member")

@@ -1,9 +1,8 @@
-"""What docs/cluster.md promises of strong tables, and the clients that use one while nodes fail."""
+"""What docs/cluster-guarantees.md promises of strong tables, and the clients that use one while nodes fail."""
 import json
 import os
 import pty
 import random
-import shutil
 import subprocess
 import time
 from contextlib import closing
@@ -338,17 +337,8 @@ def two_of_four_take_strong_writes_after_forget_with_force(nodes, spare):
     await_majority([two, one])
     same(Strong(two).pipeline(("INCR", "forced"), ("GET", "undone")), [3, None])
     same(one.redis("GET", "meanwhile"), "1")
-    three.start().wait_ready()
-    same(Strong(three).error(("INCR", "forced")) in ["UNCONFIRMED", "CLUSTERDOWN"], True)
-    same((len(one.ask("GET", "/membership").json), three.hears()), (2, 1))
-
-    # A single survivor goes on as a single node.
-    same("One node is no cluster" in refused(three, "CLUSTER", "FORGET", one.name, "FORCE"), True)
-    three.drain()
-    os.remove(three.directory + "/cluster")
-    shutil.rmtree(three.directory + "/engine")
-    three.start().wait_ready()
-    same(Strong(three)("INCR", "forced") > 1, True)
+    three.start().ends_with("empty --dir")
+    same(len(one.ask("GET", "/membership").json), 2)
     three.wipe()
     three.start(one).wait_ready()
     await_majority(nodes)
