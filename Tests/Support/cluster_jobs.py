@@ -1,9 +1,11 @@
 """A queue and a counter that clients of all nodes change, and what WAIT has confirmed of them."""
 import random
 import time
+from contextlib import closing, contextmanager, suppress
 from itertools import count
 
-from cluster_nodes import Refusal, eventually
+from cluster_nodes import Redis, Refusal, eventually
+from cluster_promises import settle
 from durable_node import Failure
 
 CONFIRMED_MIN = 100
@@ -12,6 +14,7 @@ CONFIRMED_MIN = 100
 class Jobs:
     def __init__(self, nodes, seed):
         self.nodes, self.random, self.numbers = nodes, random.Random(seed), count()
+        self.is_resting, self.partitions = False, 0
 
     def begin(self):
         """All nodes have what earlier rounds left, so that counts as confirmed."""
@@ -20,6 +23,8 @@ class Jobs:
         self.pushed, self.counts, self.popped, self.open_pops = [], [], [], []
 
     def step(self, redis):
+        if self.is_resting:
+            return
         job = f"job {next(self.numbers)}"
         if redis("RPUSH", "queue", job) and redis("WAIT", 1, 2000):
             self.pushed.append(job)
@@ -28,12 +33,30 @@ class Jobs:
             self.counts.append((value, began, time.monotonic()))
         # Few pops, so that the jobs of a round are still in the queue at its end.
         if self.random.random() < 0.3:
-            try:
-                self.popped.append(redis("LPOP", "queue"))
-            except (OSError, Refusal) as error:
-                if not str(error).startswith(("CLUSTERDOWN", "LOADING")):
-                    self.open_pops.append(error)
-                raise
+            self.pop(redis)
+
+    def pop(self, redis):
+        try:
+            self.popped.append(redis("LPOP", "queue"))
+        except (OSError, Refusal) as error:
+            if not str(error).startswith(("CLUSTERDOWN", "LOADING")):
+                self.open_pops.append(error)
+            raise
+
+    @contextmanager
+    def healing(self, victim):
+        """The later value wins, so a busy majority would hide what a cut-off node does to the queue. At the end of
+        every other partition the clients rest, and that node has the last word."""
+        self.partitions += 1
+        self.is_resting = self.partitions % 2 == 1
+        if self.is_resting:
+            time.sleep(0.2)
+            with closing(Redis(victim)) as redis, suppress(Refusal):
+                self.pop(redis)
+        yield
+        if self.is_resting:
+            settle(self.nodes)
+        self.is_resting = False
 
     def confirmed(self):
         return min(len(self.pushed), len(self.counts))

@@ -2,6 +2,7 @@
 import glob
 import os
 import shutil
+import signal
 import socket
 import ssl
 import subprocess
@@ -155,7 +156,7 @@ def procedure_restore_all_nodes_from_one_backup(nodes, spare):
         done(one, "SET", "later", 1)
         together(Member.wipe, [one, two, three])
         restore(two)
-        await_warning(two.start(), "", two.log_start)
+        await_warning(two.start(), "directory was copied or moved", two.log_start)
         eventually(lambda: is_down(two, "SET", "early", 1), "the copy takes writes")
         two.expect(503, "GET", "/ready")
         done(two, "CLUSTER", "FORGET", one.name, "FORCE")
@@ -379,6 +380,18 @@ def a_full_disk_costs_the_other_members_one_pause(nodes, spare):
 
 
 @LONG.append
+def a_home_that_is_stuck_in_a_script_is_passed_over(nodes, spare):
+    stuck, other, third = nodes
+    since, redis = len(other.log()), Redis(stuck)
+    redis("INCR", "stuck")
+    redis.post(("EVAL", "while redis.call('TIME')[1] + 0 < ARGV[1] + 0 do end", 1, "stuck", int(time.time()) + 22))
+    time.sleep(1)
+    same([node.redis("INCR", "free") for node in [other, third, other]], [1, 2, 3])
+    await_warning(other, "member passed over", since)
+    same((redis.reply(), redis("WAIT", 1, 1000)), (None, 0))
+
+
+@LONG.append
 def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
     if not (libraries := glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")):
         return "no libfaketime"
@@ -413,9 +426,16 @@ def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
         same(one.ask("GET", "/default/key/fresh").json["timestamp"] / 1000 - time.time() < 60, True)
         wrong.drain()
         set_clock(3600)
-        wrong.start().ends_with("clock")
+        wrong.start().ends_with("clock far from the other members")
+        # Nobody answers at this start, so the node learns of its error later.
+        together(lambda node: node.signal(signal.SIGSTOP), [one, two])
+        await_warning(wrong.start(), "no majority", wrong.log_start)
+        together(lambda node: node.signal(signal.SIGCONT), [one, two])
+        await_warning(wrong, "clock far from the other members", wrong.log_start)
+        eventually(lambda: gauge(wrong, "clock_is_far") and wrong.ask("GET", "/ready").status == 503, "it stays ready")
+        same(is_down(wrong, "SET", "ahead", 1), True)
         set_clock(0)
-        data.check([one, two, wrong.start()])
+        data.check([one, two, wrong])
 
 
 @LONG.append
