@@ -127,7 +127,7 @@ public struct Home: Sendable {
     /// Notes that a write needs this node to be the home. With `anew`, the members are asked again
     /// even if it already is.
     public mutating func want(anew: Bool, at now: Int64) {
-        if phase == .arriving || (phase == .here && !anew) { return }
+        if (phase == .arriving && !isDoubtful) || (phase == .here && !anew) { return }
         if phase == .here { isDoubtful = true }
         if anew { wantsMajority = true }
         wantedSinceMs = wantedSinceMs ?? now

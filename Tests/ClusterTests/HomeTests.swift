@@ -67,6 +67,17 @@ import Testing
         #expect(next.last == .arrive(hasMajority: false, afterMs: 0))
     }
 
+    @Test func `a write that comes during an arrival in doubt is not forgotten`() {
+        var home = Self.asking([2])
+        _ = home.tick(at: 1, Self.outlook([]))
+        var sick = Self.outlook([])
+        sick.isSick = true
+        _ = home.tick(at: 2, sick)
+        home.want(anew: false, at: 3)
+        #expect(home.arrived() == false)
+        #expect(home.tick(at: 4, Self.outlook([])) == [.arrive(hasMajority: false, afterMs: 0)])
+    }
+
     @Test func `doubt restarts the timeout and lets others go first`() {
         var home = Self.asking([2])
         home.doubt(at: 5000)

@@ -22,6 +22,9 @@ static const uint32_t nt_epoll_edge = 1u << 31;
 // accept4(2) with close-on-exec, which glibc declares only for _GNU_SOURCE.
 int nt_accept(int listener);
 
+// A file's inode, and when it was made; or last changed, where the file system does not know that.
+int nt_file_birth(const char *path, unsigned long long *inode, long long *birth_ns);
+
 #include "crash.h"
 #include "fetch.h"
 #include "parts.h"

@@ -69,7 +69,7 @@ extension ClusterThread {
         noteAlive(batch.origin)
         heard[batch.origin] = (wallMs, batch.complete)
         unread.remove(batch.origin)
-        if !isCrowded, !isFarAhead(batch) { replica!.receiveLive(batch, &ledger) }
+        if !isCrowded, !holdsBack(batch) { replica!.receiveLive(batch, &ledger) }
     }
 
     private func appended(_ what: Asked?, _ result: Appended) {

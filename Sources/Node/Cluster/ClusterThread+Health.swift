@@ -13,6 +13,8 @@ struct MemberHealth {
     var others: [Origin: Health] = [:]
     /// What the shards and the log were last told.
     var block: WriteBlock?
+    /// The members whose changes wait because of their stamps.
+    var heldBack: Set<Origin> = []
     var hadMajority = true
     var hasNamedAbsent = false
     var lostCount: UInt64 = 0
@@ -60,6 +62,21 @@ extension ClusterThread {
             || batch.entries.contains { isFarAhead($0.stamp, of: referenceMs) }
     }
 
+    /// Whether a live batch has to wait. Warns of the first one.
+    func holdsBack(_ batch: Batch) -> Bool {
+        guard isFarAhead(batch) else {
+            health.heldBack.remove(batch.origin)
+            return false
+        }
+        if health.heldBack.insert(batch.origin).inserted {
+            log.warn(
+                "changes from the future are held back",
+                ("addr", ledger.next.membership[batch.origin]?.address ?? ""),
+                ("hint", "a clock is or was wrong: set it right, and wait or replace that node"))
+        }
+        return true
+    }
+
     // MARK: Reports
 
     private var ownHealth: Health {
@@ -71,7 +88,9 @@ extension ClusterThread {
 
     func sendHealth() {
         guard let replica else { return }
-        let isBehind = isCrowded || (!isClosed && !replica.isCaughtUp(with: alive))
+        let isBehind =
+            isCrowded || !health.heldBack.isDisjoint(with: alive)
+            || (!isClosed && !replica.isCaughtUp(with: alive))
         health.behindSinceMs = isBehind ? health.behindSinceMs ?? nowMs : nil
         let own = ownHealth
         guard own != health.own || nowMs >= health.sendDueMs else { return }

@@ -18,6 +18,7 @@ struct ReceiptWait: Sendable {
 extension ClusterThread {
     /// How long a node that has received no messages assumes that all members are alive.
     static let doubtMs: Int64 = 10_000
+    private static let relayWaitMs: Int64 = 5000
     private static let checkEveryMs: Int64 = 100
 
     // MARK: Who is alive
@@ -165,7 +166,11 @@ extension ClusterThread {
         outlook.needsMajority = true
         outlook.isCaughtUp = outlook.isCaughtUp && unread.isEmpty
         // A relay brings back the writes that this node confirmed, and their origin lost in a crash.
-        outlook.hasUnchainedWrites = outlook.hasUnchainedWrites || replica.isRelaying
+        // A long one follows a long absence, during which a home has fetched them.
+        relayingSinceMs = replica.isRelaying ? relayingSinceMs ?? nowMs : nil
+        if nowMs - (relayingSinceMs ?? .min / 2) < Self.relayWaitMs {
+            outlook.hasUnchainedWrites = true
+        }
         outlook.owing = replica.owing
         return outlook
     }

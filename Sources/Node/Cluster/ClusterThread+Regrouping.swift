@@ -25,9 +25,10 @@ extension ClusterThread {
 
     func regroup(without gone: [Origin]) {
         guard ledger.next.origin > 0, standing != .removed else { return }
-        if others.allSatisfy(gone.contains) {
-            admissions.isLastSurvivor = true
-            return
+        if replica == nil {
+            // The engine may have strong writes that the shards lack.
+            takePart()
+            standing = standing ?? .unconfirmed
         }
         var membership = ledger.next.membership
         for origin in gone { membership.remove(origin, at: wallMs) }
@@ -52,7 +53,12 @@ extension ClusterThread {
         guard let plan = regrouping, nowMs >= plan.repeatMs else { return }
         regrouping?.repeatMs = nowMs + Self.announceEveryMs
         let stamp = max(plan.stamp, ledger.next.agreedStamp)
-        if nowMs >= plan.dueMs { return refound(plan.membership, after: stamp) }
+        if nowMs >= plan.dueMs {
+            guard plan.membership.members.count == 1 else {
+                return refound(plan.membership, after: stamp)
+            }
+            admissions.isLastSurvivor = true
+        }
         for origin in others { send(.regroup(plan.membership, after: stamp), to: origin) }
     }
 

@@ -52,16 +52,11 @@ extension ClusterThread {
     func takePart() {
         calls.startMs = nil
         ledger.next.lock = lockIdentity
-        begin()
         standing = nil
+        begin()
     }
 
-    /// The inode of the directory's lock file and the time of its last change. No copy has both.
-    private var lockIdentity: String {
-        var facts = stat()
-        guard unsafe stat(settings.directory + "/lock", &facts) == 0 else { return "" }
-        return "\(facts.st_ino) \(facts.st_ctim.tv_sec) \(facts.st_ctim.tv_nsec)"
-    }
+    private var lockIdentity: String { fileBirth(settings.directory + "/lock") ?? "" }
 
     func tendRollCall() {
         if replica?.isCopy == true { return leave(.copy) }
@@ -71,6 +66,12 @@ extension ClusterThread {
         }
         for reply in replies { take(reply) }
         guard replica != nil || calls.startMs != nil else { return }
+        if isClosed, heard.isEmpty, nowMs - startedMs > 2 * Self.firstWordMs {
+            log.error(
+                "the join did not finish",
+                ("hint", "start a member; if none lists this node, join again with an empty --dir"))
+            return quit()
+        }
         if nowMs >= calls.dueMs {
             calls.dueMs = nowMs + Self.callEveryMs
             let silent = ledger.next.membership.members
@@ -114,7 +115,7 @@ extension ClusterThread {
         (me.address, me.engineAddress) = (settings.address, settings.engineAddress)
         return RollCall(
             clusterID: file.clusterID, number: file.membership.number, sender: me,
-            progress: .init(epoch: file.epoch, claim: file.claim), wallMs: Int64(Clock.wallMs()))
+            progress: .init(epoch: file.epoch, claim: file.claim), wallMs: wallMs)
     }
 
     private func call(_ address: String) {
@@ -222,7 +223,7 @@ extension ClusterThread {
     }
 
     /// Ends the process with the status 1.
-    private func quit() {
+    func quit() {
         standing = .removed
         calls.startMs = nil
         exchange.isRemoved.store(true, ordering: .sequentiallyConsistent)

@@ -114,6 +114,7 @@ final class ClusterThread {
     // The state of the home protocol and of acknowledgements.
     var home = Home(0, silenceMs: 0, firstTicket: 0, at: 0)
     var takesMinorityWrites = false
+    var relayingSinceMs: Int64?
     /// The members whose last changes this node has not seen since its start.
     var unread: Set<Origin> = []
     var arrivalCount: UInt64 = 0
@@ -240,7 +241,7 @@ final class ClusterThread {
     /// Begins an epoch and starts the engine.
     func enter() {
         let file = ledger.next
-        beginEpoch()
+        guard beginEpoch() else { return }
         beginStrong()
         members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)
         for origin in file.membership.origins { members.add(origin, at: nil) }
@@ -253,12 +254,16 @@ final class ClusterThread {
             ("members", file.membership.members.map(\.address).joined(separator: ",")))
     }
 
-    private func beginEpoch() {
+    /// False: the node stops. The next start would take its directory for an outdated copy, if the
+    /// members had seen an epoch that is not on its disk.
+    private func beginEpoch() -> Bool {
         ledger.next.epoch += 1
         do throws(SystemError) {
             try ledger.writeEpoch(settings.directory)
         } catch {
             log.error("cluster file", ("error", "\(error)"))
+            quit()
+            return false
         }
         let file = ledger.next
         let found = file.recovered
@@ -268,6 +273,7 @@ final class ClusterThread {
         covered = nil
         syncing = nil
         isRepeatDue = found.repeats
+        return true
     }
 
     /// Drops the outbox when the engine accepts no appends, for example without a majority. The
@@ -279,7 +285,7 @@ final class ClusterThread {
             walks[number] = nil
         }
         ledger.next.last = replica!.end
-        beginEpoch()
+        guard beginEpoch() else { return }
         isHoldingBack = true
         hasDroppedOutbox = true
         for place in receiptWaits.indices { receiptWaits[place].mark = nil }
@@ -352,12 +358,12 @@ final class ClusterThread {
     // MARK: A turn
 
     private func turn() {
+        if replica != nil { tendRegrouping() }
+        if replica?.outboxBytes ?? 0 > Self.outboxBytesMax { letGoOfOutbox() }
         if replica != nil {
-            tendRegrouping()
             tendStrong()
             carryOut(replica!.tick(at: nowMs, &ledger))
             flush()
-            if replica!.outboxBytes > Self.outboxBytesMax { letGoOfOutbox() }
             if isRepeatDue, replica!.isFenced {
                 isRepeatDue = false
                 isHoldingBack = false
