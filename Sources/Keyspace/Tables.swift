@@ -4,7 +4,7 @@ import Invariant
 public typealias TableNumber = UInt32
 
 /// A table's consistency setting. `inherited` follows `--consistency`.
-public enum TableConsistency: UInt8, Sendable {
+public enum TableConsistency: UInt8, Sendable, BitwiseCopyable {
     case inherited, eventual, strong
 }
 

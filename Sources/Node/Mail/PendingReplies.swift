@@ -56,7 +56,7 @@ import Machine
     /// A save of usage counts to a user's history.
     case usage
     /// A table's settings, which take effect once they are stored.
-    case settings(TableNumber, TableSettingsBody.Settings)
+    case settings(TableNumber, TableSettings)
     /// An option that CONFIG SET changes, which takes effect once it is stored.
     case option(OptionChange)
 }

@@ -87,7 +87,7 @@ extension Shard {
     /// a reply, when they are on the disk.
     mutating func storeSettings(
         _ line: Line, _ shape: ReplyShape, _ table: TableNumber,
-        _ settings: TableSettingsBody.Settings
+        _ settings: TableSettings
     ) {
         let ticket = awaitAnswer(line, shape)
         if isInCluster, let wanted = settings.consistency, (wanted == .strong) != isStrong(table) {
@@ -107,7 +107,7 @@ extension Shard {
     }
 
     private mutating func storeSettings(
-        _ table: TableNumber, _ settings: TableSettingsBody.Settings, ticket: UInt64
+        _ table: TableNumber, _ settings: TableSettings, ticket: UInt64
     ) {
         var info = store.tables[table]
         settings.apply(to: &info, inherited: store.tables.inherited)
@@ -137,7 +137,7 @@ extension Shard {
 
     /// A table's settings are on the disk, so they take effect now.
     mutating func settingsStored(
-        _ ticket: UInt64, _ table: TableNumber, _ settings: TableSettingsBody.Settings
+        _ ticket: UInt64, _ table: TableNumber, _ settings: TableSettings
     ) {
         store.registry.change(table, settings)
         store.registry.update(&store.tables)

@@ -123,7 +123,7 @@ import Synchronization
     }
 
     /// Changes a table's settings for every shard. Each shard applies them from its next turn on.
-    func change(_ number: TableNumber, _ change: TableSettingsBody.Settings) {
+    func change(_ number: TableNumber, _ change: TableSettings) {
         known.withLock { known in
             if known.tables[number].isAwaited { Self.keep(number, &known) }
             var info = known.tables[number]

@@ -8,23 +8,8 @@ import Wire
 /// leave a table open that should be closed. `table` is ignored, so that a client can send back
 /// what it read.
 enum TableSettingsBody {
-    struct Settings: Equatable, Sendable {
-        var read: ReadRule?
-        var write: WriteRule?
-        var consistency: TableConsistency?
-
-        /// `inherited`: the rules of tables that have none of their own.
-        func apply(to info: inout TableInfo, inherited: TableRules) {
-            info.isConfigured = true
-            if let read { info.own.read = read }
-            if let write { info.own.write = write }
-            info.rules = info.own.over(inherited)
-            if let consistency { info.consistency = consistency }
-        }
-    }
-
     enum Parsed: Equatable, Sendable {
-        case settings(Settings)
+        case settings(TableSettings)
         case refused(Refusal)
     }
 
@@ -54,7 +39,7 @@ enum TableSettingsBody {
 
     static func parse(_ body: UnsafeRawBufferPointer) -> Parsed {
         var members = unsafe JSONMembers(body)
-        var settings = Settings()
+        var settings = TableSettings()
         while true {
             switch members.next() {
             case .end: return .settings(settings)

@@ -1,0 +1,23 @@
+/// A change of a table's settings. A field that is nil leaves its setting unchanged.
+public struct TableSettings: Equatable, Sendable, BitwiseCopyable {
+    public var read: ReadRule?
+    public var write: WriteRule?
+    public var consistency: TableConsistency?
+
+    public init(
+        read: ReadRule? = nil, write: WriteRule? = nil, consistency: TableConsistency? = nil
+    ) {
+        self.read = read
+        self.write = write
+        self.consistency = consistency
+    }
+
+    /// `inherited`: the rules of tables that have none of their own.
+    public func apply(to info: inout TableInfo, inherited: TableRules) {
+        info.isConfigured = true
+        if let read { info.own.read = read }
+        if let write { info.own.write = write }
+        info.rules = info.own.over(inherited)
+        if let consistency { info.consistency = consistency }
+    }
+}
