@@ -108,8 +108,12 @@ let package = Package(
             linkerSettings: [.linkedLibrary("z"), .linkedLibrary("zstd")]),
         .target(name: "Options", exclude: ["README.md"], swiftSettings: small),
         .target(
+            name: "Buffers", dependencies: ["Machine", "Wire", "Keyspace", "Compression"],
+            exclude: ["README.md"], swiftSettings: strict),
+        .target(
             name: "Node",
             dependencies: [
+                "Buffers",
                 "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "TLS", "HTTP2",
                 "Cluster", "Engine", "Compression", "CConsole", "CPostgres", "CScripts",
             ],

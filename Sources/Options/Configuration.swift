@@ -234,20 +234,7 @@ public enum FsyncPolicy: String, Sendable, CaseIterable {
     case no
 }
 
-public enum LogLevel: String, Sendable, CaseIterable, Comparable {
-    case debug, info, warn, error
-
-    private var rank: Int {
-        switch self {
-        case .debug: 0
-        case .info: 1
-        case .warn: 2
-        case .error: 3
-        }
-    }
-
-    public static func < (a: LogLevel, b: LogLevel) -> Bool { a.rank < b.rank }
-}
+public enum LogLevel: String, Sendable, CaseIterable { case debug, info, warn, error }
 
 public enum LogFormat: String, Sendable, CaseIterable { case text, json }
 

@@ -26,7 +26,7 @@ struct Front: ~Copyable {
         change(&settings)
         waker = try! Waker.make()
         desk = AccountDesk(
-            settings, waker: waker, log: Log(level: .error, format: .text))
+            settings, waker: waker, log: Logger(level: .error, format: .text))
     }
 
     mutating func login(

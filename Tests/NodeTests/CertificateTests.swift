@@ -1,3 +1,4 @@
+import Machine
 import Foundation
 import Options
 import TLS
@@ -15,7 +16,7 @@ import Testing
         else { throw CancellationError() }
         #expect(CertCommand.make(request, p12Password: "") == 0)
         let certificates = try #require(
-            try Certificates.open(configuration, log: Log(level: .error, format: .text)))
+            try Certificates.open(configuration, log: Logger(level: .error, format: .text)))
         let first = certificates.context
         try FileManager.default.removeItem(atPath: folder + "/key.pem")
         certificates.tend()

@@ -1,5 +1,6 @@
 import Testing
 
+@testable import Buffers
 @testable import Node
 
 @Suite("Memory for clients") struct ClientMemoryTests {

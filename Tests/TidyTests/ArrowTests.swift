@@ -16,7 +16,9 @@ private let arrows: [String: Set<String>] = [
     "Engine": ["Cluster", "Machine", "Wire", "TLS", "COpenSSL", "CMachine", "Glibc"],
     "Options": [],
     "Reference": [],
+    "Buffers": ["Machine", "Wire", "Keyspace", "Compression", "Synchronization"],
     "Node": [
+        "Buffers",
         "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster", "Engine",
         "Options", "Compression", "CConsole", "CPostgres", "CScripts",
         "Glibc", "Synchronization",

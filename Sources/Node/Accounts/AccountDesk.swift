@@ -111,7 +111,7 @@ enum LoginForm: UInt8 {
 /// after it.
 @safe struct AccountDesk: ~Copyable {
     let settings: AccountSettings
-    private let log: Log
+    private let log: Logger
     private let signer: TokenSigner
     private let inbox: CompletionInbox
     var logins: Logins
@@ -130,7 +130,7 @@ enum LoginForm: UInt8 {
     private var job: LoginJob.Place?
 
     /// `waker` wakes the owning shard when a password hash is finished.
-    init(_ settings: AccountSettings, waker: Waker, log: Log) {
+    init(_ settings: AccountSettings, waker: Waker, log: Logger) {
         self.settings = settings
         self.log = log
         invariant(settings.jwtKey.count >= Token.keyBytesMin, "a signing key that is too short")

@@ -1,3 +1,4 @@
+import Buffers
 import Identity
 import Keyspace
 import Machine

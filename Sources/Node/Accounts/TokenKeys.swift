@@ -14,7 +14,7 @@ final class TokenKeys: Sendable {
     static let refreshAtMostEveryMs: UInt64 = 60_000
 
     private let source: String
-    private let log: Log
+    private let log: Logger
     private let ends: LoginEnds
     private let waker: Waker
     /// Checks signatures, for all shards.
@@ -29,7 +29,7 @@ final class TokenKeys: Sendable {
     /// Loads the keys and starts a thread that reloads them. An error in this first load stops the
     /// node from starting, because later it would go unnoticed.
     static func start(
-        _ source: String, _ log: Log, _ ends: LoginEnds
+        _ source: String, _ log: Logger, _ ends: LoginEnds
     ) throws(SystemError) -> TokenKeys {
         let keys: PublicKeys
         do throws(Unreadable) {
@@ -56,7 +56,7 @@ final class TokenKeys: Sendable {
     }
 
     private init(
-        _ source: String, _ keys: PublicKeys, _ waker: Waker, _ worker: WorkerPool, _ log: Log,
+        _ source: String, _ keys: PublicKeys, _ waker: Waker, _ worker: WorkerPool, _ log: Logger,
         _ ends: LoginEnds
     ) {
         self.worker = worker

@@ -22,7 +22,7 @@ struct ClusterDoor {
     private let nodeID: String
     private let bound: SocketAddress
     private let directory: String
-    private let log: Log
+    private let log: Logger
     private let engine: EngineSource
     /// Kept for the cluster's thread, because deriving the keys is slow.
     private var keys: ClusterKeys?
@@ -31,7 +31,7 @@ struct ClusterDoor {
 
     init(
         _ configuration: Configuration, nodeID: String, bound: SocketAddress, directory: String,
-        log: Log
+        log: Logger
     ) throws(SystemError) {
         do throws(EngineFailure) {
             engine = try EngineSource(

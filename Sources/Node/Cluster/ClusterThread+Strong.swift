@@ -1,3 +1,4 @@
+import Machine
 import Cluster
 import Engine
 import Keyspace

@@ -38,7 +38,7 @@ struct ClusterSettings: Sendable {
 final class ClusterThread {
     var settings: ClusterSettings
     let exchange: ClusterExchange
-    let log: Log
+    let log: Logger
     let keys: ClusterKeys
 
     var ledger: Ledger
@@ -169,7 +169,7 @@ final class ClusterThread {
 
     init(
         _ settings: ClusterSettings, _ keys: ClusterKeys, _ exchange: ClusterExchange,
-        _ file: ClusterFile?, _ log: Log
+        _ file: ClusterFile?, _ log: Logger
     ) {
         self.settings = settings
         self.exchange = exchange

@@ -11,7 +11,7 @@ struct Joining {
     let objection: ([String]) -> String?
     let keys: ClusterKeys
     let directory: String
-    let log: Log
+    let log: Logger
     let engine: EngineSource
     let engineListen: String
 

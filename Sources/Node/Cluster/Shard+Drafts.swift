@@ -1,3 +1,4 @@
+import Buffers
 import Cluster
 import Keyspace
 import Machine
@@ -27,7 +28,7 @@ extension Shard {
 
     /// Hands a request to the shard of its keys, behind the connection's earlier requests.
     mutating func propose(_ request: StrongRequest, bytes: Int, on target: Int) {
-        request.held = unsafe HeldBytes(countedIn: state)
+        request.held = HeldBytes(countedIn: clientMemory)
         _ = request.held?.grow(by: bytes, isNeeded: true)
         guard target != number else { return enqueue(request) }
         let message = unsafe Message.Strong(request: .passRetained(request))

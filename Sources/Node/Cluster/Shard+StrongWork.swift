@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -29,8 +30,8 @@ extension Shard {
     /// Whether client memory has room for a copy of a request. Short requests always pass, because
     /// the reply slots limit their number.
     mutating func mayPropose(bytes: Int) -> Bool {
-        if unsafe bytes <= Key.bytesMax || state.pointee.clientMemory.hasRoom(bytes) { return true }
-        callForRoom()
+        if bytes <= Key.bytesMax || clientMemory.hasRoom(bytes) { return true }
+        replyMemory.callForRoom()
         return false
     }
 
@@ -100,7 +101,7 @@ extension Shard {
         if outcome.mustWait || (isRead && !mayPropose(bytes: outcome.bodyCount(owners))) {
             outcome = .error(.serviceUnavailable, Outcome.tooMuchHeld)
         }
-        let body = unsafe SharedBytes(outcome.bodyCount(owners), countedIn: state) {
+        let body = SharedBytes(outcome.bodyCount(owners), countedIn: clientMemory) {
             guard case .stored(let text) = outcome.body else {
                 return outcome.writeBody(owners, into: &$0)
             }

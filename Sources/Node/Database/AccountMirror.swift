@@ -8,7 +8,7 @@ struct AccountMirror {
     let credentials: SharedCredentials
     let owners: OwnerNumbers
     let shardWakers: [Waker]
-    let log: Log
+    let log: Logger
     /// The last change that was applied.
     var revision = 0
 

@@ -23,7 +23,7 @@ final class DatabaseThread: @unchecked Sendable {
     let exchange: DatabaseExchange
     private let postgres: Postgres
     private let usage: UsageBook
-    private let log: Log
+    private let log: Logger
     private var mirror: AccountMirror
     private var followDueMs: UInt64 = 0
     private var usageDueMs: UInt64 = 0

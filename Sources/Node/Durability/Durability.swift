@@ -94,7 +94,7 @@ import Synchronization
 
     /// Hands over the loaded data to all shards.
     func handOver(
-        from loaded: Loading.Loaded, startedS: Int64, wakers: [Waker], _ log: Log
+        from loaded: Loading.Loaded, startedS: Int64, wakers: [Waker], _ log: Logger
     ) throws(LoadFailure) {
         unsafe signals.pointee.logBytes.store(loaded.logBytes, ordering: .relaxed)
         unsafe signals.pointee.bytes.store(loaded.snapshotBytes, ordering: .relaxed)

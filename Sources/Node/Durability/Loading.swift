@@ -53,7 +53,7 @@ struct Loading {
     let signals: Signals
     /// A lower bound for this run's stamps: later than all that an earlier run may have issued.
     var stampMin = Stamp(rawValue: 0)
-    let log: Log
+    let log: Logger
 
     /// How often progress is logged.
     private static let progressEveryMs: UInt64 = 1_000

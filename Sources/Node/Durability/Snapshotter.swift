@@ -60,13 +60,13 @@ import Synchronization
     private let state: Guarded<State>
     private let worker: WorkerPool
     private let wakers: [Waker]
-    private let log: Log
+    private let log: Logger
     private let signals: UnsafeMutablePointer<SnapshotSignals>
 
     init(
         _ disk: FileDisk, _ manifest: Manifest, epoch: Epoch,
         signals: UnsafeMutablePointer<SnapshotSignals>, worker: WorkerPool, wakers: [Waker],
-        log: Log
+        log: Logger
     ) {
         self.disk = disk
         self.epoch = epoch

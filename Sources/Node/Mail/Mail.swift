@@ -22,7 +22,7 @@ import Machine
 
     static func make(_ start: ShardStart) throws(SystemError) -> Mail {
         unsafe Mail(
-            pending: try PendingReplies.make(countedIn: start.state),
+            pending: try PendingReplies.make(countedIn: start.state.pointee.clientMemory),
             shards: start.state.pointee.shardCount)
     }
 

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 
@@ -81,7 +82,7 @@ import Machine
     /// For work whose answer nobody waits for: no slot has this ticket.
     static let noTicket = UInt64.max
 
-    private let state: UnsafeMutablePointer<NodeState>
+    private let clientMemory: ClientMemory
     private let pages: Pages
     private let freePages: Pages
     let places: UnsafeMutablePointer<PendingReply>
@@ -91,17 +92,17 @@ import Machine
     private var serial: UInt32 = 0
 
     static func make(
-        countedIn state: UnsafeMutablePointer<NodeState>
+        countedIn clientMemory: ClientMemory
     ) throws(SystemError) -> PendingReplies {
         let pages = try Pages(byteCount: capacity * MemoryLayout<PendingReply>.stride)
         let freePages = try Pages(byteCount: capacity * 4)
-        return unsafe PendingReplies(pages: pages, freePages: freePages, state: state)
+        return PendingReplies(pages: pages, freePages: freePages, clientMemory: clientMemory)
     }
 
     private init(
-        pages: consuming Pages, freePages: consuming Pages, state: UnsafeMutablePointer<NodeState>
+        pages: consuming Pages, freePages: consuming Pages, clientMemory: ClientMemory
     ) {
-        unsafe self.state = unsafe state
+        self.clientMemory = clientMemory
         unsafe places = unsafe pages.bound(to: PendingReply.self)
         unsafe free = unsafe freePages.bound(to: UInt32.self)
         self.pages = pages
@@ -142,7 +143,7 @@ import Machine
         let entry = unsafe places + Int(place)
         if unsafe entry.pointee.isCounted {
             unsafe entry.pointee.isCounted = false
-            unsafe state.pointee.release(Message.inlineBytesMax)
+            clientMemory.release(ReplyMemory.inlineBytesMax)
         }
         if let parts = unsafe entry.pointee.parts {
             unsafe parts.deinitialize(count: 1)

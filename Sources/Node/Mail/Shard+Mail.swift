@@ -1,3 +1,4 @@
+import Buffers
 import Cluster
 import Glibc
 import Keyspace
@@ -63,10 +64,10 @@ extension Shard {
         let message = UnsafeMutableRawBufferPointer.allocate(
             byteCount: messageBytes(work), alignment: 8)
         unsafe write(work, ticket: ticket, to: message.baseAddress.unsafelyUnwrapped)
-        unsafe state.pointee.clientMemory.hold(message.count)
+        clientMemory.hold(message.count)
         awaitHome(line)
         atHome { shard, refusal in
-            unsafe shard.state.pointee.release(message.count)
+            unsafe shard.clientMemory.release(message.count)
             guard let refusal else { return unsafe shard.release(message, to: target) }
             unsafe shard.refuseWork(
                 UnsafeRawBufferPointer(message), from: shard.number, because: refusal.sentence)
@@ -75,7 +76,7 @@ extension Shard {
     }
 
     private mutating func messageBytes(_ work: TableWork) -> Int {
-        let valueInline = unsafe work.value.count <= Message.inlineBytesMax
+        let valueInline = unsafe work.value.count <= ReplyMemory.inlineBytesMax
         let ifMatchCount = unsafe work.ifMatch.map { $0.count } ?? 0
         let ifNoneMatchCount = unsafe work.ifNoneMatch.map { $0.count } ?? 0
         return unsafe MemoryLayout<Message.Work>.size + work.key.count + ifMatchCount
@@ -85,12 +86,12 @@ extension Shard {
     private mutating func write(
         _ work: TableWork, ticket: UInt64, to place: UnsafeMutableRawPointer
     ) {
-        let valueInline = unsafe work.value.count <= Message.inlineBytesMax
+        let valueInline = unsafe work.value.count <= ReplyMemory.inlineBytesMax
         let ifMatchCount = unsafe work.ifMatch.map { $0.count } ?? -1
         let ifNoneMatchCount = unsafe work.ifNoneMatch.map { $0.count } ?? -1
         var memory: UnsafeMutableRawPointer? = nil
         if !valueInline {
-            unsafe state.pointee.clientMemory.hold(work.value.count)
+            unsafe clientMemory.hold(work.value.count)
             let copy = unsafe UnsafeMutableRawBufferPointer.allocate(
                 byteCount: work.value.count, alignment: 8)
             unsafe copy.copyMemory(from: work.value)
@@ -235,7 +236,8 @@ extension Shard {
     }
 
     private mutating func answerBytes(_ bodyCount: Int) -> Int {
-        MemoryLayout<Message.Answer>.size + (bodyCount <= Message.inlineBytesMax ? bodyCount : 0)
+        MemoryLayout<Message.Answer>.size
+            + (bodyCount <= ReplyMemory.inlineBytesMax ? bodyCount : 0)
     }
 
     /// Writes an answer. Copies a long body into shared memory if that has not been done yet.
@@ -245,8 +247,8 @@ extension Shard {
     ) {
         var head = head
         head.bodyCount = UInt32(bodyCount)
-        if bodyCount > Message.inlineBytesMax {
-            let body = unsafe long ?? SharedBytes(bodyCount, countedIn: state, write)
+        if bodyCount > ReplyMemory.inlineBytesMax {
+            let body = long ?? SharedBytes(bodyCount, countedIn: clientMemory, write)
             unsafe head.long = unsafe body.retained
         } else {
             let body = unsafe place + MemoryLayout<Message.Answer>.size
@@ -264,11 +266,11 @@ extension Shard {
         var head = unsafe Message.Answer(
             status: status.rawValue, hasTag: false, extras: .none, ticket: ticket, version: 0,
             stamp: 0, bodyCount: 0, long: nil)
-        let isLong = body.count > Message.inlineBytesMax
+        let isLong = body.count > ReplyMemory.inlineBytesMax
         let long =
-            isLong ? unsafe SharedBytes.make(body.count, countedIn: state, body.write) : nil
+            isLong ? SharedBytes.make(body.count, countedIn: clientMemory, body.write) : nil
         guard isLong == (long != nil) else {
-            callForRoom()
+            replyMemory.callForRoom()
             head.status = HTTPStatus.serviceUnavailable.rawValue
             let outcome = Outcome.error(.serviceUnavailable, Outcome.tooMuchHeld)
             return postAnswer(head, outcome, to: number)
@@ -467,7 +469,7 @@ extension Shard {
     private func freeValue(of head: Message.Work) {
         if let memory = unsafe head.valueMemory {
             unsafe memory.deallocate()
-            unsafe state.pointee.release(Int(head.valueCount))
+            clientMemory.release(Int(head.valueCount))
         }
     }
 

@@ -1,3 +1,4 @@
+import Buffers
 import Machine
 import Wire
 
@@ -14,8 +15,8 @@ extension Shard {
     @inline(__always)
     mutating func mayAwaitMore(_ line: Line) -> Bool {
         let count = line.pendingCount
-        return unsafe count < ShardSettings.uncountedAnswers
-            || (count < settings.pipelineDepthMax && state.pointee.clientMemory.hasRoom(0))
+        return count < ShardSettings.uncountedAnswers
+            || (count < settings.pipelineDepthMax && clientMemory.hasRoom(0))
     }
 
     /// Delivers an answer. If it is next in order, it is sent at once, together with the ready
@@ -94,7 +95,7 @@ extension Shard {
         if unsafe mail.pending.places[Int(place)].parts == nil {
             unsafe mail.pending.append(place, bytes)
         } else {
-            let copy = unsafe SharedBytes(bytes.count, countedIn: state) { unsafe $0.write(bytes) }
+            let copy = SharedBytes(bytes.count, countedIn: clientMemory) { unsafe $0.write(bytes) }
             mail.pending.append(place, LongPart(copy))
         }
         weigh(line, place, bytes.count)
@@ -104,7 +105,7 @@ extension Shard {
         let place = deferredPlace(line)
         mail.pending.append(place, part)
         // A long part counts less than its size, because other replies may refer to the same bytes.
-        weigh(line, place, min(part.range.count, ShardSettings.copiedBytesMax))
+        weigh(line, place, min(part.range.count, ReplyMemory.copiedBytesMax))
     }
 
     private mutating func weigh(_ line: Line, _ place: UInt32, _ bytes: Int) {
@@ -161,7 +162,7 @@ extension Shard {
     private mutating func appendPlace(_ line: Line, _ shape: ReplyShape) -> UInt32 {
         let place = mail.pending.take(for: line.number, shape)
         if line.pendingCount >= ShardSettings.uncountedAnswers {
-            unsafe state.pointee.clientMemory.hold(Message.inlineBytesMax)
+            clientMemory.hold(ReplyMemory.inlineBytesMax)
             unsafe mail.pending.places[Int(place)].isCounted = true
         }
         if line.lastPending == PendingReplies.none {

@@ -1,3 +1,4 @@
+import Buffers
 import Compression
 import Keyspace
 import Machine
@@ -114,13 +115,9 @@ enum Message {
         case strong
     }
 
-    /// A value or body longer than this travels as a pointer, so that one message never fills a
-    /// mailbox.
-    static let inlineBytesMax = 16 * 1024
-
     /// The most bytes that a request takes as a message, unless heads may be longer than by
     /// default: the parts of its head that are sent along, and a value.
-    static let requestBytesMax = inlineBytesMax + 16 * 1024
+    static let requestBytesMax = ReplyMemory.inlineBytesMax + 16 * 1024
 
     struct Connection {
         var kind = Kind.connection

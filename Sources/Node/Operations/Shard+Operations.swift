@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Synchronization
@@ -86,8 +87,8 @@ extension Shard {
             bodyBytes: state.pointee.bodyBytes.load(ordering: .relaxed),
             bodyBytesMax: settings.bodyBudgetBytes, blockBytes: BlockPool.blockBytes,
             blockPoolBytes: settings.blockPoolBytes,
-            clientBytes: state.pointee.clientMemory.heldBytes,
-            clientBytesMax: state.pointee.clientMemory.bytesMax,
+            clientBytes: clientMemory.heldBytes,
+            clientBytesMax: clientMemory.bytesMax,
             connectionsMax: settings.connectionsMax,
             logBytes: store.durability.signals.pointee.logBytes.load(ordering: .relaxed),
             memoryBytesMax: settings.memoryBytesMax,

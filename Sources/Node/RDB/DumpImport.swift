@@ -13,7 +13,7 @@ struct DumpImport {
     let disk: FileDisk
     let directory: String
     let file: DumpFile
-    let log: Log
+    let log: Logger
 
     static let mark = "import.new"
 

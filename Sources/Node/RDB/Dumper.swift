@@ -50,7 +50,7 @@ import Synchronization
     private let worker: WorkerPool
     private let signals: UnsafeMutablePointer<SnapshotSignals>
     private let wakers: [Waker]
-    private let log: Log
+    private let log: Logger
     private let state: Guarded<State>
     /// Used only by the worker.
     private var file: DumpExport?
@@ -59,7 +59,7 @@ import Synchronization
     init(
         to path: String, _ dialect: RDBDialect, startedS: Int64,
         signals: UnsafeMutablePointer<SnapshotSignals>,
-        worker: WorkerPool, wakers: [Waker], log: Log
+        worker: WorkerPool, wakers: [Waker], log: Logger
     ) {
         self.path = path
         self.dialect = dialect

@@ -10,7 +10,7 @@ extension Node {
     public static func importDump(_ path: String, _ configuration: Configuration) -> Int32 {
         carryOut { () throws(LoadFailure) in
             let directory = try open(configuration)
-            let log = Log(level: configuration.logLevel, format: configuration.logFormat)
+            let log = Logger(configuration)
             let outcome = try DumpImport(
                 disk: FileDisk(directory: directory.fd), directory: directory.path,
                 file: DumpFile(path: path, limits: dumpLimits(configuration)), log: log
@@ -32,7 +32,7 @@ extension Node {
                 throw LoadFailure("there is no directory \(configuration.dir); give --dir")
             }
             let directory = try open(configuration)
-            let log = Log(level: configuration.logLevel, format: configuration.logFormat)
+            let log = Logger(configuration)
             var settings = Keyspace.Settings(seed: 0)
             if let memory = configuration.memoryBytesMax { settings.memoryBytesMax = memory }
             let registry = TableRegistry(seed: 0)

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 
 /// The options that a client gave to CLIENT TRACKING.

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -60,9 +61,9 @@ import Wire
 
     init(
         _ head: Message.Command, _ memory: UnsafeMutableRawPointer, asker: Int, hold: UInt64,
-        _ work: Work, nowMs: UInt64, countedIn state: UnsafeMutablePointer<NodeState>
+        _ work: Work, nowMs: UInt64, countedIn clientMemory: ClientMemory
     ) {
-        out = unsafe RESPWriter(capacity: 4096, countedIn: state)
+        out = RESPWriter(capacity: 4096, countedIn: clientMemory)
         sinceMs = nowMs
         var whole = head
         whole.context.step = .whole
@@ -179,7 +180,7 @@ extension Shard {
         unsafe place.initialize(
             to: LongCommand(
                 head, memory.unsafelyUnwrapped, asker: shard, hold: hold, head.facts.longWork,
-                nowMs: turn.nowMs, countedIn: state))
+                nowMs: turn.nowMs, countedIn: clientMemory))
         let resp = unsafe resp
         unsafe resp.pointee.longCommands.append(place)
     }
@@ -355,7 +356,7 @@ extension Shard {
             if unsafe long.pointee.isWriting {
                 endWriting(unsafe long.pointee.hold, hasWritten: last > 0)
             }
-            if unsafe long.pointee.out.count > ShardSettings.copiedBytesMax
+            if unsafe long.pointee.out.count > ReplyMemory.copiedBytesMax
                 || long.pointee.out.isFull
             {
                 unsafe settleReply(head.facts, from: 0, &long.pointee.out)
@@ -420,11 +421,11 @@ extension Shard {
     private mutating func countGathered(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
         let more = unsafe long.pointee.gathered.usedBytes - (long.pointee.held?.count ?? 0)
         guard more > Self.uncountedBytesMax else { return true }
-        let held = unsafe long.pointee.held ?? HeldBytes(countedIn: state)
+        let held = unsafe long.pointee.held ?? HeldBytes(countedIn: clientMemory)
         unsafe long.pointee.held = held
-        dropUnusedTexts(for: more)
+        replyMemory.dropUnusedTexts(for: more)
         if held.grow(by: more) { return true }
-        callForRoom()
+        replyMemory.callForRoom()
         unsafe long.pointee.out.removeAll()
         unsafe long.pointee.out.error(Self.outOfRoom)
         return false
@@ -436,7 +437,7 @@ extension Shard {
         // The words of a long command are counted as client memory until here, because many such
         // commands may wait.
         let head = unsafe long.pointee.head
-        if unsafe head.memory != nil { unsafe state.pointee.release(Int(head.packedBytes)) }
+        if unsafe head.memory != nil { clientMemory.release(Int(head.packedBytes)) }
         unsafe long.deinitialize(count: 1)
         unsafe long.deallocate()
         if hold != 0 { releaseLocks(hold) }

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -46,7 +47,7 @@ extension Shard {
     ) -> Bool {
         let state = unsafe resp
         let packed = words.packedBytes
-        let isInline = packed <= Message.inlineBytesMax
+        let isInline = packed <= ReplyMemory.inlineBytesMax
         let size = MemoryLayout<Message.Command>.stride + (isInline ? packed : 0)
         let mustSend = unsafe state.pointee.mustSend
         guard mustSend || target == number || mailbox(to: target).hasRoom(size) else {
@@ -57,8 +58,8 @@ extension Shard {
             unsafe state.pointee.out.error(Self.busy)
             return true
         }
-        if !isInline, unsafe !self.state.pointee.clientMemory.hasRoom(packed) {
-            callForRoom()
+        if !isInline, !self.clientMemory.hasRoom(packed) {
+            replyMemory.callForRoom()
             unsafe state.pointee.out.error(Self.outOfRoom)
             return true
         }
@@ -85,7 +86,7 @@ extension Shard {
         ticket: UInt64
     ) {
         let packed = words.packedBytes
-        let isInline = packed <= Message.inlineBytesMax
+        let isInline = packed <= ReplyMemory.inlineBytesMax
         let headBytes = MemoryLayout<Message.Command>.stride
         let size = headBytes + (isInline ? packed : 0)
         let reserved =
@@ -97,7 +98,7 @@ extension Shard {
         if isInline {
             unsafe words.pack(to: place + headBytes)
         } else {
-            unsafe state.pointee.clientMemory.hold(packed)
+            clientMemory.hold(packed)
             unsafe memory = .allocate(byteCount: packed, alignment: 8)
             unsafe words.pack(to: memory.unsafelyUnwrapped)
         }
@@ -135,8 +136,8 @@ extension Shard {
                 return refuseToWait(head, from: shard, Self.noPermission)
             }
             if hasOverdueScript { return refuseToWait(head, from: shard, Self.busyScript) }
-            guard unsafe state.pointee.clientMemory.hasRoom(message.count) else {
-                callForRoom()
+            guard clientMemory.hasRoom(message.count) else {
+                replyMemory.callForRoom()
                 return refuseToWait(head, from: shard, Self.outOfRoom)
             }
             let claim = claim(head.facts, words, head.context)
@@ -201,7 +202,7 @@ extension Shard {
         guard let memory = unsafe head.memory else { return }
         turn.isClockDue = true
         unsafe memory.deallocate()
-        unsafe state.pointee.release(Int(head.packedBytes))
+        clientMemory.release(Int(head.packedBytes))
     }
 
     /// Refuses a command that would have to wait for a lock, or to take one.
@@ -258,7 +259,7 @@ extension Shard {
     private static func isInline(
         _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part]
     ) -> Bool {
-        parts.isEmpty && bytes.count <= Message.inlineBytesMax
+        parts.isEmpty && bytes.count <= ReplyMemory.inlineBytesMax
     }
 
     private static func replyBytes(
@@ -325,7 +326,7 @@ extension Shard {
             let slot = Int(part)
             mail.pending.give(place)
             if last > 0 { unsafe transaction.pointee.note(last, of: shard) }
-            if parts.isEmpty, bytes.count <= Message.inlineBytesMax {
+            if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
                 return unsafe transactionReplied(
                     transaction, slot, keep(bytes, of: transaction, isNeeded: last > 0))
             }
@@ -335,7 +336,7 @@ extension Shard {
             }
             let all = unsafe LongText(Array(bytes), parts).flattened(
                 heldBy: transaction.pointee.heldReplies, isNeeded: last > 0)
-            if all == nil { callForRoom() }
+            if all == nil { replyMemory.callForRoom() }
             return unsafe transactionReplied(
                 transaction, slot, all ?? Array("-\(Self.outOfRoom)\r\n".utf8))
         }

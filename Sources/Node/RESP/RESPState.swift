@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -8,9 +9,9 @@ import Wire
     var out: RESPWriter
     var arguments = RESPArguments()
     /// A buffer to build a value in, outside the arena.
-    var value = ByteRoom()
+    var value = ScratchBuffer()
     /// A buffer for the text of a value that is stored in another form.
-    var text = ByteRoom()
+    var text = ScratchBuffer()
     /// A buffer to build a collection in, before it is stored or sent as a reply.
     var members = MemberBuffer()
     /// Copies of other shards' records that the current command reads.
@@ -81,32 +82,9 @@ import Wire
     /// Keys that changed in this turn. Collected only while some client of the node uses tracking.
     var invalidated = InvalidatedKeys()
 
-    init(shard: Int, hashing: KeyHash, state: UnsafeMutablePointer<NodeState>) {
-        out = unsafe RESPWriter(capacity: 16 * 1024, countedIn: state)
+    init(shard: Int, hashing: KeyHash, countedIn clientMemory: ClientMemory) {
+        out = RESPWriter(capacity: 16 * 1024, countedIn: clientMemory)
         nextID = UInt64(shard) + 1
         channels = Channels(hashing: hashing)
-    }
-}
-
-/// A buffer that grows to fit the longest value. A buffer above `keptBytesMax` shrinks again at the
-/// next smaller value.
-@safe struct ByteRoom: ~Copyable {
-    private static let keptBytesMax = 1 << 20
-    private(set) var base: UnsafeMutableRawPointer
-    private var capacity = 4096
-
-    init() { unsafe base = .allocate(byteCount: capacity, alignment: 16) }
-
-    deinit { unsafe base.deallocate() }
-
-    /// Space for `bytes` bytes. The previous content is lost.
-    @unsafe
-    mutating func take(_ bytes: Int) -> UnsafeMutableRawBufferPointer {
-        if bytes > capacity || capacity > Self.keptBytesMax && bytes <= Self.keptBytesMax {
-            unsafe base.deallocate()
-            capacity = max(bytes, 4096)
-            unsafe base = .allocate(byteCount: capacity, alignment: 16)
-        }
-        return unsafe UnsafeMutableRawBufferPointer(start: base, count: bytes)
     }
 }

@@ -1,3 +1,4 @@
+import Buffers
 import Journal
 import Keyspace
 import Machine

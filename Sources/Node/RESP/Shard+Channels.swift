@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -72,15 +73,15 @@ extension Shard {
             else {
                 return unsafe state.pointee.out.error("ERR Too many subscriptions")
             }
-            guard reserve(cost) else {
-                callForRoom()
+            guard replyMemory.reserve(cost) else {
+                replyMemory.callForRoom()
                 return unsafe state.pointee.out.error(Self.outOfRoom)
             }
             let user = unsafe session.pointee.context.asker
             if isCompared, user.isOrdinaryUser,
                 unsafe !state.pointee.channels.add(pattern: name, for: user.principal)
             {
-                unsafe self.state.pointee.release(cost)
+                self.clientMemory.release(cost)
                 return unsafe state.pointee.out.error(
                     "ERR Too many patterns for one user: those of the form prefix* do not count")
             }
@@ -110,7 +111,7 @@ extension Shard {
         let freed = unsafe resp.pointee.channels.unsubscribe(
             own.subscriber, from: name, kind: kind)
         guard freed > 0 else { return }
-        unsafe state.pointee.release(freed)
+        clientMemory.release(freed)
         own.count -= 1
         if kind == .pattern, unsafe !Channels.isBeginning(name) { own.compared -= 1 }
         unsafe keep(own, kind, session)
@@ -154,7 +155,7 @@ extension Shard {
         guard unsafe resp.pointee.channels.hasLeaving else { return }
         let resp = unsafe resp
         let freed = unsafe resp.pointee.channels.takeApart(most: Self.endedPerTurn)
-        if freed > 0 { unsafe state.pointee.release(freed) }
+        if freed > 0 { clientMemory.release(freed) }
     }
 
     private mutating func confirm(

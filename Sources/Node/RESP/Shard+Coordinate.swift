@@ -1,3 +1,4 @@
+import Buffers
 import Journal
 import Keyspace
 import Machine
@@ -33,7 +34,7 @@ extension Shard {
             return true
         }
         guard let queue = unsafe makeQueue(session, facts, words) else {
-            callForRoom()
+            replyMemory.callForRoom()
             let resp = unsafe resp
             unsafe resp.pointee.out.error(Self.outOfRoom)
             return true
@@ -47,14 +48,14 @@ extension Shard {
     ) -> CommandQueue? {
         let context = unsafe session.pointee.context
         if isDivided(facts, words), let arrived = unsafe session.pointee.arriving {
-            dropUnusedTexts(for: CommandQueue.bytes(adopting: arrived))
-            var queue = unsafe CommandQueue(heldBy: HeldBytes(countedIn: state))
+            replyMemory.dropUnusedTexts(for: CommandQueue.bytes(adopting: arrived))
+            var queue = CommandQueue(heldBy: HeldBytes(countedIn: clientMemory))
             return queue.adopt(facts, context, arrived) ? queue : nil
         }
         // A long command is copied for each shard that takes part, so its memory is counted.
-        let isLong = words.packedBytes > Message.inlineBytesMax
-        var queue = unsafe CommandQueue(heldBy: isLong ? HeldBytes(countedIn: state) : nil)
-        if isLong { dropUnusedTexts(for: 2 * words.packedBytes) }
+        let isLong = words.packedBytes > ReplyMemory.inlineBytesMax
+        var queue = CommandQueue(heldBy: isLong ? HeldBytes(countedIn: clientMemory) : nil)
+        if isLong { replyMemory.dropUnusedTexts(for: 2 * words.packedBytes) }
         return queue.append(facts, context, words) ? queue : nil
     }
 
@@ -89,7 +90,7 @@ extension Shard {
         unsafe place.initialize(
             to: RESPTransaction(
                 id: id, kind: kind, ticket: ticket, queue: queue, watched: watched,
-                heldReplies: HeldBytes(countedIn: self.state)))
+                heldReplies: HeldBytes(countedIn: self.clientMemory)))
         unsafe place.pointee.reservedBytes = reservedBytes
         unsafe place.pointee.isMuted = unsafe state.pointee.mutes
         if let session = unsafe line.resp {
@@ -119,7 +120,7 @@ extension Shard {
         unsafe place.initialize(
             to: RESPTransaction(
                 id: nextTransaction(), kind: .single, ticket: ticket, queue: parked.queue,
-                watched: [], heldReplies: HeldBytes(countedIn: state)))
+                watched: [], heldReplies: HeldBytes(countedIn: clientMemory)))
         unsafe place.pointee.reservedBytes = reservedBytes
         unsafe place.pointee.asker = parked.queue.entries[0].context.asker
         unsafe place.pointee.waitsUntilMs = parked.untilMs
@@ -337,7 +338,7 @@ extension Shard {
         let isHeld = unsafe transaction.pointee.heldReplies.grow(
             by: RESPTransaction.replyHeadBytes + bytes.count, isNeeded: isNeeded)
         guard isHeld else {
-            callForRoom()
+            replyMemory.callForRoom()
             return RESPTransaction.outOfRoom
         }
         return unsafe Array(bytes)

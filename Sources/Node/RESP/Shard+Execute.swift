@@ -1,3 +1,4 @@
+import Buffers
 import Glibc
 import Keyspace
 import Machine
@@ -38,7 +39,7 @@ extension Shard {
         unsafe resp.pointee.sendsOwnEvents = false
         unsafe resp.pointee.writer = 0
         out.countMax = 0
-        if out.count &- start > ShardSettings.copiedBytesMax || out.isFull {
+        if out.count &- start > ReplyMemory.copiedBytesMax || out.isFull {
             turn.isClockDue = true
             settleReply(facts, from: start, &out)
         }
@@ -213,7 +214,7 @@ extension Shard {
     @inline(never)
     mutating func jsonText(_ value: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
         guard value.count >= 2, unsafe value[0] == UInt8(ascii: "\"") else { return unsafe value }
-        if value.count > ShardSettings.copiedBytesMax { turn.isClockDue = true }
+        if value.count > ReplyMemory.copiedBytesMax { turn.isClockDue = true }
         let inner = unsafe UnsafeRawBufferPointer(rebasing: value[1..<(value.count - 1)])
         let backslash = unsafe memchr(inner.baseAddress.unsafelyUnwrapped, 0x5C, inner.count)
         if unsafe backslash == nil { return unsafe inner }

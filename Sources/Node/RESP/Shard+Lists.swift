@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -202,9 +203,9 @@ extension Shard {
     ) {
         guard let (list, range) = rangeOfList(words, context, into: &out) else { return }
         var place = list.place(of: range.lowerBound)
-        if list.used > Message.inlineBytesMax {
+        if list.used > ReplyMemory.inlineBytesMax {
             let end = list.place(of: range.upperBound)
-            if end - place > Message.inlineBytesMax {
+            if end - place > ReplyMemory.inlineBytesMax {
                 let start = out.count
                 out.array(range.count)
                 _ = longRange(list, place..<end, into: &out, from: start)

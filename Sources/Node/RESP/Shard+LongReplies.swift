@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -24,17 +25,6 @@ struct TransactionReplies {
     var short: [[UInt8]]
     let long: [Int: LongText]
     let held: HeldBytes
-}
-
-extension RESPWriter {
-    /// A writer whose long output is counted as client memory.
-    init(capacity: Int, countedIn state: UnsafeMutablePointer<NodeState>) {
-        self.init(capacity: capacity) { bytes, isNeeded in
-            if !isNeeded { return unsafe state.pointee.reserve(bytes) }
-            unsafe state.pointee.clientMemory.hold(bytes)
-            return true
-        }
-    }
 }
 
 extension CommandFacts {
@@ -70,7 +60,7 @@ extension Shard {
         _ record: Record, _ context: RESPContext, into out: inout RESPWriter
     ) -> Bool {
         guard out.inserts.count < Self.insertsMax else {
-            guard unsafe state.pointee.clientMemory.hasRoom(record.valueCount) else {
+            guard clientMemory.hasRoom(record.valueCount) else {
                 out.error(Self.outOfRoom)
                 return false
             }
@@ -81,10 +71,10 @@ extension Shard {
             form: .bulk, table: context.table,
             hash: store.keyspace.hashing.hash(context.table, record.key),
             stamp: record.stamp.rawValue)
-        var value = transport.room.texts.find(name)
+        var value = replyMemory.texts.find(name)
         if value == nil {
             let text = unsafe text(record)
-            value = sharedText(name, count: text.count + 2) { writer in
+            value = replyMemory.sharedText(name, count: text.count + 2) { writer in
                 unsafe writer.write(text)
                 writer.writeLineEnd()
             }
@@ -104,15 +94,15 @@ extension Shard {
     mutating func longRange(
         _ list: ListForm, _ places: Range<Int>, into out: inout RESPWriter, from start: Int
     ) -> Bool {
-        dropUnusedTexts(for: places.count)
-        let elements = unsafe SharedBytes.make(places.count, .elements, countedIn: state) {
+        replyMemory.dropUnusedTexts(for: places.count)
+        let elements = SharedBytes.make(places.count, .elements, countedIn: clientMemory) {
             unsafe list.copy(
                 places,
                 to: UnsafeMutableRawBufferPointer(
                     start: $0.reserve(places.count), count: places.count))
         }
         guard let elements else {
-            callForRoom()
+            replyMemory.callForRoom()
             out.replace(from: start, withError: Self.outOfRoom)
             return false
         }
@@ -154,14 +144,14 @@ extension Shard {
         if count > max(first, RESPWriter.keptBytesMax) {
             // The writer has counted the text already. A copy would need as much memory again.
             let taken = unsafe out.takeBuffer(keeping: first)
-            text = unsafe SharedBytes(taking: taken.0, countedIn: state)
+            text = unsafe SharedBytes(taking: taken.0, countedIn: clientMemory)
             inserts = unsafe taken.1
             from = first
         } else {
-            let isHeld = reserve(count)
+            let isHeld = replyMemory.reserve(count)
             guard isHeld || isNeeded else { return false }
             let bytes = unsafe UnsafeRawBufferPointer(rebasing: out.written[first...])
-            text = unsafe SharedBytes(count, countedIn: state, isCounted: isHeld) {
+            text = SharedBytes(count, countedIn: clientMemory, isCounted: isHeld) {
                 unsafe $0.write(bytes)
             }
             inserts = out.takeInserts(after: first)
@@ -182,10 +172,10 @@ extension Shard {
     mutating func ensureRoomToCopy(_ bytes: Int, into out: inout RESPWriter, from start: Int)
         -> Bool
     {
-        guard bytes > settings.valueBytesMax + ShardSettings.copiedBytesMax else { return true }
-        dropUnusedTexts(for: bytes)
-        if unsafe state.pointee.clientMemory.hasRoom(bytes) { return true }
-        callForRoom()
+        guard bytes > settings.valueBytesMax + ReplyMemory.copiedBytesMax else { return true }
+        replyMemory.dropUnusedTexts(for: bytes)
+        if clientMemory.hasRoom(bytes) { return true }
+        replyMemory.callForRoom()
         out.replace(from: start, withError: Self.outOfRoom)
         return false
     }
@@ -215,7 +205,7 @@ extension Shard {
     mutating func settleReply(_ facts: CommandFacts, from start: Int, _ out: inout RESPWriter) {
         if !out.isFull, moveToClientMemory(&out, from: start, isNeeded: facts.takesOut) { return }
         let isTooLong = out.isFull && out.isTooLong
-        if !isTooLong { callForRoom() }
+        if !isTooLong { replyMemory.callForRoom() }
         out.dropReply(from: start)
         let mayHaveWritten = facts.flags.contains(.write) || facts.command.mayWriteByScript
         out.error(

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -70,7 +71,7 @@ extension Shard {
             unsafe state.pointee.out.error("ERR a transaction has at most 250000 commands")
             return true
         }
-        dropUnusedTexts(for: 2 * words.packedBytes)
+        replyMemory.dropUnusedTexts(for: 2 * words.packedBytes)
         let isQueued: Bool?
         if let arrived = unsafe session.pointee.arriving,
             words.packedBytes >= CommandQueue.adoptedBytesMin
@@ -90,7 +91,7 @@ extension Shard {
 
     private mutating func heldForTransaction(_ line: Line) -> HeldBytes {
         let holder = holder(ofRedis: line)
-        return unsafe HeldBytes(countedIn: state, for: holder)
+        return HeldBytes(countedIn: clientMemory, for: holder?.number)
     }
 
     private mutating func refuseToHold(_ held: HeldBytes?) {
@@ -98,7 +99,7 @@ extension Shard {
             return unsafe resp.pointee.out.error(
                 "OOM The open transactions of this user hold their share of --client-memory")
         }
-        callForRoom()
+        replyMemory.callForRoom()
         unsafe resp.pointee.out.error(Self.outOfRoom)
     }
 
@@ -155,7 +156,7 @@ extension Shard {
         }
         let held = unsafe session.pointee.watchedBytes ?? heldForTransaction(line)
         unsafe session.pointee.watchedBytes = held
-        dropUnusedTexts(for: bytes)
+        replyMemory.dropUnusedTexts(for: bytes)
         return held.grow(by: bytes)
     }
 

@@ -1,3 +1,5 @@
+import Buffers
+import Machine
 import Keyspace
 import Wire
 

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -23,7 +24,7 @@ extension Shard {
                 out.error(Self.wrongType)
                 return false
             }
-            if record.valueCount > Message.inlineBytesMax {
+            if record.valueCount > ReplyMemory.inlineBytesMax {
                 return longValue(record, context, into: &out)
             }
             unsafe out.bulk(text(record))
@@ -65,7 +66,7 @@ extension Shard {
             case .record(let record):
                 if !record.kind.isString {
                     out.null()
-                } else if record.valueCount <= Message.inlineBytesMax {
+                } else if record.valueCount <= ReplyMemory.inlineBytesMax {
                     unsafe out.bulk(text(record))
                 } else if !longValue(record, context, into: &out) {
                     return out.replace(from: start, withError: Self.outOfRoom)

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -209,7 +210,7 @@ extension Shard {
         _ queue: CommandQueue, _ watched: [WatchedKey]?, _ context: RESPContext,
         _ messages: inout [DraftedMessage]
     ) -> LongText {
-        var out = unsafe RESPWriter(capacity: 256, countedIn: state)
+        var out = RESPWriter(capacity: 256, countedIn: clientMemory)
         out.version = context.version
         for one in watched ?? [] {
             let stamp = unsafe one.key.withUnsafeBytes {
@@ -237,7 +238,7 @@ extension Shard {
                 let reply = draftScript(entry, words, &messages, steps: &steps)
                 unsafe reply.withUnsafeBytes { unsafe out.add($0) }
             }
-            if out.count - start > Message.inlineBytesMax {
+            if out.count - start > ReplyMemory.inlineBytesMax {
                 settleReply(entry.facts, from: start, &out)
             }
         }

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Synchronization
@@ -245,7 +246,7 @@ extension Shard {
                 out.integer(Int64(id))
             }
         }
-        let held = unsafe HeldBytes(countedIn: state)
+        let held = HeldBytes(countedIn: clientMemory)
         let bytes = keys.entries.count * MemoryLayout<InvalidatedKeys.Entry>.stride
         var keys = held.grow(by: bytes) ? keys : .everything
         keys.receiver = (id, place)
@@ -295,10 +296,10 @@ extension Shard {
             options.prefixes.joined().count + options.prefixes.count
                 <= TrackingOptions.prefixBytesMax
         else { return out.error("ERR The prefixes are too long") }
-        let tracking = unsafe before ?? ClientTracking(heldBy: HeldBytes(countedIn: state))
-        dropUnusedTexts(for: options.bytes)
+        let tracking = before ?? ClientTracking(heldBy: HeldBytes(countedIn: clientMemory))
+        replyMemory.dropUnusedTexts(for: options.bytes)
         guard tracking.adopt(options) else {
-            callForRoom()
+            replyMemory.callForRoom()
             return out.error(Self.outOfRoom)
         }
         if before == nil {

@@ -1,3 +1,4 @@
+import Buffers
 import Machine
 import Synchronization
 
@@ -27,9 +28,8 @@ import Synchronization
     /// The client memory that is used by request bodies which are still arriving.
     let bodyBytes = Atomic<Int>(0)
     let clientMemory: ClientMemory
-    /// Each `Holder`'s part of those bodies, and of the queues and watched keys of transactions.
+    /// Each `Holder`'s part of those bodies.
     let bodyShares: Guarded<FairShares>
-    let transactionShares: Guarded<FairShares>
     /// Whether the operator was warned of an untrusted proxy.
     let hasWarnedOfProxy = Atomic<Bool>(false)
     /// Whether the operator was warned that the kernel does not name the user of a client.
@@ -100,7 +100,6 @@ import Synchronization
         self.facts = facts
         clientMemory = ClientMemory(bytesMax: clientBytesMax)
         bodyShares = Guarded(FairShares(countMax: min(bodyBytesMax, clientBytesMax)))
-        transactionShares = Guarded(FairShares(countMax: clientBytesMax / 2))
         sockets = ConnectionLimit(countMax: socketsMax)
         http2Streams = ConnectionLimit(
             countMax: min(clientBytesMax / ConnectionLimit.streamBytes, ConnectionLimit.streamsMax))
@@ -138,5 +137,13 @@ import Synchronization
             }
         }
         return best
+    }
+}
+
+extension NodeState {
+    func releaseBody(_ bytes: Int, of holder: Holder?) {
+        if bytes > 0, let holder { bodyShares.withLock { $0.give(bytes, from: holder.number) } }
+        bodyBytes.subtract(bytes, ordering: .relaxed)
+        clientMemory.release(bytes)
     }
 }

@@ -1,3 +1,4 @@
+import Buffers
 import HTTP2
 import Machine
 import Wire
@@ -56,7 +57,7 @@ extension Shard {
                     line, bytes + used, count: count - used, in: &self)
             }
             // Once a turn has worked on a long value, the clock is read after every request.
-            if transport.room.turn == turn.number { watchShare(line) }
+            if replyMemory.bytesMade > 0 { watchShare(line) }
             line.turnBytes &-= Int32(truncatingIfNeeded: step)
             used += step
             if step == 0 { break }

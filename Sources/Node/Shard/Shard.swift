@@ -1,3 +1,4 @@
+import Buffers
 import Glibc
 import Identity
 import Keyspace
@@ -16,7 +17,7 @@ import Wire
     var settings: ShardSettings
     /// The state that all shards share.
     let state: UnsafeMutablePointer<NodeState>
-    let log: Log
+    let log: Logger
     /// The clock of this turn.
     var turn: Turn
     /// Sockets, their input and their output.
@@ -88,8 +89,8 @@ import Wire
         unsafe resp = .allocate(capacity: 1)
         unsafe resp.initialize(
             to: RESPState(
-                shard: start.number, hashing: KeyHash(seed: start.keyspace.seed), state: start.state
-            ))
+                shard: start.number, hashing: KeyHash(seed: start.keyspace.seed),
+                countedIn: start.state.pointee.clientMemory))
         figures = unsafe Figures(shown: start.state.pointee.figures[start.number])
     }
 
@@ -178,9 +179,9 @@ import Wire
         wake(by: waitingDueMs)
         if hasInput, transport.pool.isExhausted { wake(by: turn.nowMs + Self.exhaustedRetryMs) }
         if hasBacklog() || mail.awaitsMailRoom { wake(by: turn.nowMs + Self.backlogRetryMs) }
-        if !transport.room.waiters.isEmpty { wake(by: transport.room.retryMs) }
-        if roomIsWanted { wake(by: transport.stalledCheckMs) }
-        if !transport.room.texts.isEmpty { wake(by: transport.room.texts.dueMs) }
+        if !transport.room.waiters.isEmpty { wake(by: replyMemory.retryMs) }
+        if replyMemory.isWanted { wake(by: transport.stalledCheckMs) }
+        if !replyMemory.texts.isEmpty { wake(by: replyMemory.texts.dueMs) }
         wake(by: transport.corkDueMs)
         if let due = store.keyspace.nextTendMs { wake(by: turn.wakeMs(forWallMs: due)) }
         if store.keyspace.hasExpiringFields {
@@ -219,6 +220,7 @@ import Wire
         turn.shareStartNs = turn.startNs
         turn.nowMs = turn.startNs / 1_000_000
         turn.number &+= 1
+        replyMemory.beginTurn(nowMs: turn.nowMs)
         mail.awaitsMailRoom = false
         turn.wallMs = Int64(Clock.wallMs())
         if isInCluster { useClusterClock() }
@@ -246,7 +248,7 @@ import Wire
                 if fd >= 0 { transport.driver.accept(listener: UInt32(listener), fd: fd) }
             }
         }
-        if transport.pool.isExhausted || roomIsWanted { closeMostStalled() }
+        if transport.pool.isExhausted || replyMemory.isWanted { closeMostStalled() }
     }
 
     /// Applies table settings that an admin has changed. Also called before messages of another
@@ -300,11 +302,11 @@ import Wire
     private mutating func giveMemoryBack() {
         let frameBytes = streams.audience.frames.bytesInUse
         if frameBytes != streams.audience.countedFrameBytes {
-            unsafe state.pointee.clientMemory.hold(frameBytes - streams.audience.countedFrameBytes)
+            clientMemory.hold(frameBytes - streams.audience.countedFrameBytes)
             streams.audience.countedFrameBytes = frameBytes
         }
-        if !transport.room.texts.isEmpty, turn.nowMs >= transport.room.texts.dueMs {
-            transport.room.texts.dropUnused(nowMs: turn.nowMs)
+        if !replyMemory.texts.isEmpty, turn.nowMs >= replyMemory.texts.dueMs {
+            replyMemory.texts.dropUnused(nowMs: turn.nowMs)
         }
         guard let due = transport.giveBackDueMs else {
             if mayGiveBack { transport.giveBackDueMs = turn.nowMs + Self.giveBackAfterMs }

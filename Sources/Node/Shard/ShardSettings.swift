@@ -96,19 +96,12 @@ import Wire
     static let poolsPart = 4
     /// This many pending replies per connection are not charged to client memory in advance.
     static let uncountedAnswers: UInt32 = 8
-    /// The most bytes of long replies that one turn renders from records. Further requests for long
-    /// values wait for the next turn.
-    static let longBytesPerTurn = 1 << 20
     /// Bytes of replies that a turn compresses: about a millisecond's work. The last piece may exceed this.
     static let compressedBytesPerTurn = 128 * 1024
     /// Shorter lists are not compressed: they fit a packet.
     static let compressedListBytesMin = 1024
-    /// Output longer than this is not copied into blocks.
-    static let copiedBytesMax = 64 * 1024
     /// How long a read of a long value waits for memory before it is refused.
     static let roomWaitMs: UInt64 = 5_000
-    /// How often a waiting read checks for memory.
-    static let roomRetryMs: UInt64 = 10
     /// The free space that every reply starts with. Any head fits together with a short body, so a
     /// reply checks for space only once.
     static let replyRoomBytes = 2048

@@ -1,3 +1,4 @@
+import Buffers
 import Glibc
 import HTTP2
 import Keyspace
@@ -28,7 +29,7 @@ public enum Node {
     private static func serve(_ configuration: Configuration) throws(SystemError) -> Int32 {
         var configuration = configuration
         CrashReport.install(program: "needletail", version: OptionsText.number)
-        let log = Log(level: configuration.logLevel, format: configuration.logFormat)
+        let log = Logger(configuration)
         Memory.returnLongBlocks()
         let signals = Signals.block()
         let shardCount = configuration.shards ?? CPU.available()
@@ -255,7 +256,7 @@ public enum Node {
     /// Lets the shards finish. After `timeoutMs`, or at a second signal, waits no longer.
     private static func drain(
         _ state: UnsafeMutablePointer<NodeState>, _ report: ShardReport, _ signals: Signals,
-        timeoutMs: UInt64, _ log: Log
+        timeoutMs: UInt64, _ log: Logger
     ) {
         if timeoutMs > finishingMsMax {
             unsafe shed(state, signals, forMs: timeoutMs - finishingMsMax)
@@ -316,7 +317,7 @@ public enum Node {
         }
     }
 
-    private static func logIO(_ choice: IOProbe.Choice, _ log: Log) {
+    private static func logIO(_ choice: IOProbe.Choice, _ log: Logger) {
         switch choice {
         case .uring(let features):
             let names = IOFeatures.names.filter { features.contains($0.feature) }.map(\.name)
@@ -328,7 +329,7 @@ public enum Node {
     /// Logs one line that tells the operator how to get write access.
     private static func logWhoGetsIn(
         _ settings: ShardSettings, _ options: LiveOptions, bound: String, directory: String,
-        _ log: Log
+        _ log: Logger
     ) {
         switch (options.signup(isLocalMode: settings.isLocalMode), settings.hasAdmin) {
         case (.open, _):
@@ -355,7 +356,7 @@ public enum Node {
         }
     }
 
-    private static func logWhatStrangersRead(_ registry: TableRegistry, _ log: Log) {
+    private static func logWhatStrangersRead(_ registry: TableRegistry, _ log: Logger) {
         let others =
             registry.inherited.read == .open
             ? "all records, except those created over RESP by the admin or without a login"
@@ -366,7 +367,7 @@ public enum Node {
     }
 
     private static func warnOfNetworkSettings(
-        _ configuration: Configuration, _ address: SocketAddress, _ log: Log
+        _ configuration: Configuration, _ address: SocketAddress, _ log: Logger
     ) {
         if !address.isLoopback, configuration.tlsCertificate == nil, configuration.tlsPKCS12 == nil
         {

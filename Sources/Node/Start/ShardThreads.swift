@@ -14,7 +14,7 @@ import Synchronization
     /// The listening socket. It is -1 on all shards but the one that accepts connections.
     let listenerFD: Int32
     let respListenerFD: Int32
-    let log: Log
+    let log: Logger
     let keyspace: Keyspace.Settings
     let registry: TableRegistry
     let owners: OwnerNumbers

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -292,7 +293,7 @@ extension Shard {
                 grant(next.claim, next.asker, next.ticket)
                 continue
             }
-            unsafe state.pointee.release(message.count)
+            clientMemory.release(message.count)
             store.transactions.passesLocks = true
             unsafe receive(UnsafeRawBufferPointer(message), from: next.asker)
             store.transactions.passesLocks = false
@@ -422,7 +423,7 @@ extension Shard {
         let copy = UnsafeMutableRawBufferPointer.allocate(
             byteCount: message.count, alignment: 8)
         unsafe copy.copyMemory(from: message)
-        unsafe state.pointee.clientMemory.hold(message.count)
+        clientMemory.hold(message.count)
         unsafe store.locks.wait(
             KeyLocks.Waiting(
                 claim: claim, transaction: 0, asker: shard, ticket: 0, message: copy))

@@ -1,3 +1,4 @@
+import Buffers
 import Glibc
 import Identity
 import Journal
@@ -232,7 +233,7 @@ extension Shard {
         let head = unsafe answer.assumingMemoryBound(to: Message.Answer.self)
         let body = ErrorText("The disk failed at this write: it may or may not have been made").body
         if let long = unsafe head.pointee.long { _ = unsafe SharedBytes.taken(long) }
-        let text = unsafe SharedBytes(body.count, countedIn: state) { writer in
+        let text = SharedBytes(body.count, countedIn: clientMemory) { writer in
             unsafe body.withUnsafeBytes { unsafe writer.write($0) }
         }
         unsafe head.pointee.long = unsafe text.retained

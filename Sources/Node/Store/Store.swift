@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Synchronization
@@ -47,11 +48,18 @@ import Synchronization
     /// The log has grown far beyond its bound while a snapshot runs. See `Shard.isHeldBack`.
     var isJournalBehind = false
 
+    let replyMemoryPlace: UnsafeMutablePointer<ReplyMemory>
     var locks = KeyLocks()
     var transactions = OpenTransactions()
 
     init(_ start: ShardStart, keyspace: consuming Keyspace) {
         self.keyspace = keyspace
+        unsafe replyMemoryPlace = .allocate(capacity: 1)
+        let others = unsafe (0..<start.state.pointee.shardCount).filter { $0 != start.number }
+        unsafe replyMemoryPlace.initialize(
+            to: ReplyMemory(
+                start.state.pointee.clientMemory,
+                otherShards: others.map { unsafe start.state.pointee.wakers[$0] }))
         peers = Peers(start.exchange)
         peers.isNew = start.exchange.startsNew
         peers.origin = start.exchange.startsAs

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -155,14 +156,14 @@ import Wire
 
     /// The memory of the page. Its reader must pass it to `release`.
     mutating func finish(
-        after lastKey: UnsafeRawBufferPointer, countedIn state: UnsafeMutablePointer<NodeState>
+        after lastKey: UnsafeRawBufferPointer, countedIn clientMemory: ClientMemory
     ) -> UnsafeMutableRawPointer {
         if let base = lastKey.baseAddress {
             unsafe grow(by: lastKey.count).copyMemory(from: base, byteCount: lastKey.count)
             head.lastKeyCount = UInt32(lastKey.count)
         }
         head.heldBytes = capacity
-        unsafe state.pointee.clientMemory.hold(capacity)
+        clientMemory.hold(capacity)
         unsafe memory.storeBytes(of: head, as: Head.self)
         return unsafe memory
     }
@@ -171,13 +172,13 @@ import Wire
     func drop() { unsafe memory.deallocate() }
 
     static func release(
-        _ memory: UnsafeMutableRawPointer, countedIn state: UnsafeMutablePointer<NodeState>
+        _ memory: UnsafeMutableRawPointer, countedIn clientMemory: ClientMemory
     ) {
         var entries = unsafe Entries(memory)
         while let entry = entries.next() {
             if let long = unsafe entry.long { _ = unsafe SharedBytes.taken(long) }
         }
-        unsafe state.pointee.release(memory.load(as: Head.self).heldBytes)
+        unsafe clientMemory.release(memory.load(as: Head.self).heldBytes)
         unsafe memory.deallocate()
     }
 

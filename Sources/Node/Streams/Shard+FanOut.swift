@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -56,7 +57,7 @@ extension Shard {
         let frame = unsafe streams.audience.frames.make(key: key, text: text)
         if let memory = unsafe head.textMemory {
             unsafe memory.deallocate()
-            unsafe state.pointee.release(text.count)
+            clientMemory.release(text.count)
         }
         unsafe frame.pointee.kind = head.change
         unsafe frame.pointee.from = UInt16(truncatingIfNeeded: shard)
@@ -105,7 +106,7 @@ extension Shard {
             case .event(let frame): unsafe beginFanOut(of: frame)
             case .page(let memory):
                 unsafe applyCatchUpPage(memory)
-                unsafe EventPage.release(memory, countedIn: state)
+                unsafe EventPage.release(memory, countedIn: clientMemory)
                 budget -= Self.pageDeliveries
             case .lost(let shard): restartStreams(of: shard)
             }

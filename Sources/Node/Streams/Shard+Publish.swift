@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -81,7 +82,8 @@ extension Shard {
         } else {
             textCount = text.byteCount
         }
-        if textCount > Message.inlineBytesMax, !mayCopy(textCount, to: interest.shards, mayWait) {
+        if textCount > ReplyMemory.inlineBytesMax, !mayCopy(textCount, to: interest.shards, mayWait)
+        {
             textCount = 0
         }
         let memory = unsafe streams.publisher.recent.append(
@@ -101,12 +103,12 @@ extension Shard {
     /// shard with subscribers a message and a frame.
     private mutating func mayCopy(_ count: Int, to shards: ShardSet, _ mayWait: Bool) -> Bool {
         let bytes = count * (1 + 2 * shards.count)
-        dropUnusedTexts(for: bytes)
-        guard bytes <= Self.copiedBytesMax, unsafe state.pointee.clientMemory.hasRoom(bytes),
+        replyMemory.dropUnusedTexts(for: bytes)
+        guard bytes <= Self.copiedBytesMax, clientMemory.hasRoom(bytes),
             streams.publisher.recent.bytes <= LateEvents.backlogBytesMax,
-            !mayWait || !hasMadeEnoughText()
+            !mayWait || !replyMemory.hasMadeEnoughText()
         else { return false }
-        countRendering(count)
+        replyMemory.countRendering(count)
         return true
     }
 
@@ -257,7 +259,7 @@ extension Shard {
 
     /// Sends a change to another shard. False: its mailbox is full, or has a backlog.
     private mutating func post(_ change: RecentChanges.Look, to target: Int) -> Bool {
-        let isInline = unsafe change.text.count <= Message.inlineBytesMax
+        let isInline = unsafe change.text.count <= ReplyMemory.inlineBytesMax
         let headCount = MemoryLayout<Message.Event>.size
         let size = unsafe headCount + change.key.count + (isInline ? change.text.count : 0)
         guard unsafe mail.backlogs[target].isEmpty,
@@ -265,7 +267,7 @@ extension Shard {
         else { return false }
         var memory: UnsafeMutableRawPointer? = nil
         if !isInline {
-            unsafe state.pointee.clientMemory.hold(change.text.count)
+            unsafe clientMemory.hold(change.text.count)
             let copy = unsafe UnsafeMutableRawBufferPointer.allocate(
                 byteCount: change.text.count, alignment: 8)
             unsafe copy.copyMemory(from: change.text)
@@ -390,8 +392,8 @@ extension Shard {
         switch ask.missing {
         case .fromNow where !ask.isKey: hasRoom = true
         case .fromNow: hasRoom = addRecord(topic, ask, &page)
-        case _ where unsafe !state.pointee.clientMemory.hasRoom(EventPage.bytesMax):
-            callForRoom()
+        case _ where !clientMemory.hasRoom(EventPage.bytesMax):
+            replyMemory.callForRoom()
             hasRoom = false
         case .records, .stale:
             if ask.isKey {
@@ -411,7 +413,7 @@ extension Shard {
         }
         // The answer about a stale key names the key, even if the page has no entry for it.
         if ask.isOfKey { unsafe last = unsafe bytes }
-        let memory = unsafe page.finish(after: last, countedIn: state)
+        let memory = unsafe page.finish(after: last, countedIn: clientMemory)
         // The request may have waited for memory until after the last subscriber had left.
         streams.publisher.hasListeners = true
         streams.publisher.answers.append(
@@ -533,7 +535,7 @@ extension Shard {
 
     private mutating func add(_ change: RecentChanges.Look, _ page: inout EventPage) -> Bool {
         let text = unsafe change.text
-        guard text.count > Message.inlineBytesMax else {
+        guard text.count > ReplyMemory.inlineBytesMax else {
             unsafe page.add(change.key, seq: change.entry.seq, textCount: text.count) {
                 unsafe $0.write(text)
             }
@@ -542,7 +544,8 @@ extension Shard {
         let name = SharedTexts.Name(
             form: .change, table: change.entry.table, hash: change.entry.hash,
             stamp: change.entry.seq)
-        let event = sharedText(name, count: LongEvent.count(text.count), mayWait: true) { writer in
+        let event = replyMemory.sharedText(name, count: LongEvent.count(text.count), mayWait: true)
+        { writer in
             LongEvent.write(into: &writer) { unsafe $0.write(text) }
         }
         guard let event else { return false }

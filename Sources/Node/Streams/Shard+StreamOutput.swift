@@ -1,3 +1,4 @@
+import Buffers
 import Glibc
 import Keyspace
 import Machine
@@ -27,7 +28,7 @@ extension Shard {
     /// Whether a stream may buffer `count` more bytes. An empty stream may buffer an event of any
     /// length, unless client memory is used up.
     mutating func canHold(_ stream: UnsafeMutablePointer<Stream>, _ count: Int) -> Bool {
-        let memory = unsafe state.pointee.clientMemory.hasRoom(0)
+        let memory = clientMemory.hasRoom(0)
         if unsafe stream.pointee.heldBytes <= Self.emptyBytesMax {
             return memory || count <= Self.copiedDataMax
         }

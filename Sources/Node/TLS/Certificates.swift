@@ -27,21 +27,21 @@ final class Certificates: Sendable {
     /// Requests on plain connections are redirected to TLS or refused.
     let isRequired: Bool
     private let source: Source
-    private let log: Log
+    private let log: Logger
     private let state: Guarded<State>
 
     /// The TLS context for new connections.
     var context: TLSContext { state.withLock { $0.context } }
 
     /// nil: no certificate was given.
-    static func open(_ configuration: Configuration, log: Log) throws(CertificateFailure)
+    static func open(_ configuration: Configuration, log: Logger) throws(CertificateFailure)
         -> Certificates?
     {
         guard let source = Source(configuration) else { return nil }
         return try Certificates(source, isRequired: configuration.requiresTLS, log: log)
     }
 
-    private init(_ source: Source, isRequired: Bool, log: Log) throws(CertificateFailure) {
+    private init(_ source: Source, isRequired: Bool, log: Logger) throws(CertificateFailure) {
         self.source = source
         self.isRequired = isRequired
         self.log = log

@@ -1,3 +1,4 @@
+import Buffers
 import Compression
 import Keyspace
 import Wire
@@ -20,7 +21,7 @@ import Wire
     private var capacity = 0
     private var at = 0
     private var longCount = 0
-    private var state: UnsafeMutablePointer<NodeState>? = nil
+    private var clientMemory: ClientMemory? = nil
     /// The shard has no records after these.
     var isLast = false
     /// Live records of the table on that shard, with any prefix.
@@ -57,9 +58,9 @@ import Wire
     }
 
     /// Counts the page in the memory that the node holds for clients, until it is released.
-    mutating func hold(countedIn state: UnsafeMutablePointer<NodeState>) {
-        unsafe state.pointee.clientMemory.hold(capacity)
-        unsafe self.state = unsafe state
+    mutating func hold(countedIn clientMemory: ClientMemory) {
+        clientMemory.hold(capacity)
+        self.clientMemory = clientMemory
     }
 
     /// The total length of the remaining entries.
@@ -99,7 +100,7 @@ import Wire
 
     mutating func release() {
         while !isEmpty { dropFirst() }
-        if let state = unsafe state { unsafe state.pointee.release(capacity) }
+        if let clientMemory { clientMemory.release(capacity) }
         unsafe memory?.deallocate()
         self = ListingPage()
     }

@@ -1,3 +1,4 @@
+import Buffers
 import Compression
 import Glibc
 import Keyspace
@@ -204,9 +205,9 @@ extension Shard {
         guard unsafe listing.pointee.stage == .servesManyKeys else { return false }
         let gathered = unsafe listing.pointee.gathered.text.count
         let more = unsafe gathered - listing.pointee.heldBytes
-        if more >= ShardSettings.copiedBytesMax {
+        if more >= ReplyMemory.copiedBytesMax {
             // The text is copied once more when it is sent.
-            guard reserve(2 * more) else { return true }
+            guard replyMemory.reserve(2 * more) else { return true }
             unsafe listing.pointee.heldBytes = gathered
         }
         return unsafe listing.pointee.gathered.count >= Listing.gatheredBytesMax
@@ -267,7 +268,7 @@ extension Shard {
         }
         // Two copies of a part are held at most: the one that grows and the one that is sent.
         guard coding != .identity, hasMore || count >= ShardSettings.compressedListBytesMin,
-            reserve(2 * ListingPage.bytesMax)
+            replyMemory.reserve(2 * ListingPage.bytesMax)
         else { return }
         HTTPReplyHead.field("Content-Encoding", coding.name, into: &writer)
         unsafe listing.pointee.heldBytes = ListingPage.bytesMax
@@ -421,7 +422,7 @@ extension Shard {
         for shard in unsafe 0..<listing.pointee.pages.count {
             unsafe listing.pointee.pages[shard].release()
         }
-        unsafe state.pointee.release(2 * listing.pointee.heldBytes)
+        unsafe clientMemory.release(2 * listing.pointee.heldBytes)
         unsafe listing.pointee.path.deallocate()
         unsafe listing.pointee.prefix.deallocate()
         unsafe listing.pointee.after.deallocate()
@@ -436,8 +437,8 @@ extension Shard {
         _ table: TableNumber, prefix: UnsafeRawBufferPointer, after: UnsafeRawBufferPointer,
         withRecords: Bool, asker: Asker
     ) -> ListingPage? {
-        guard unsafe state.pointee.clientMemory.hasRoom(ListingPage.bytesMax) else {
-            callForRoom()
+        guard clientMemory.hasRoom(ListingPage.bytesMax) else {
+            replyMemory.callForRoom()
             return nil
         }
         let access = reading(table, asker)
@@ -453,14 +454,14 @@ extension Shard {
                 // These records are sent now. The next page brings the rest.
                 guard !page.isEmpty else { return nil }
                 unsafe page.end(after: last)
-                unsafe page.hold(countedIn: state)
+                page.hold(countedIn: clientMemory)
                 return page
             }
             unsafe last = unsafe record.key
         }
         page.isLast = scan.isAtEnd
         if let last = scan.last { unsafe page.end(after: last.key) }
-        unsafe page.hold(countedIn: state)
+        page.hold(countedIn: clientMemory)
         return page
     }
 

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -75,8 +76,8 @@ extension Shard {
         work.table = table
         let shape = needsAgreement(work) ? shape.union(.agreed) : shape
         addLocalRights(&work, line, request)
-        guard unsafe reserve(request.body.count) else {
-            callForRoom()
+        guard unsafe replyMemory.reserve(request.body.count) else {
+            replyMemory.callForRoom()
             return replyError(
                 line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
@@ -89,7 +90,7 @@ extension Shard {
         switch walk.check() {
         case .success(let count): keyCount = count
         case .failure(let refusal):
-            unsafe state.pointee.release(body.count)
+            clientMemory.release(body.count)
             let sentence = unsafe refusal.sentence(in: UnsafeRawBufferPointer(body))
             unsafe body.deallocate()
             unsafe room.deallocate()
@@ -324,8 +325,8 @@ extension Shard {
     private mutating func count(_ keysRequest: UnsafeMutablePointer<ManyKeysRequest>, _ bytes: Int)
         -> Bool
     {
-        guard reserve(bytes) else {
-            callForRoom()
+        guard replyMemory.reserve(bytes) else {
+            replyMemory.callForRoom()
             unsafe keysRequest.pointee.refusal = (
                 .serviceUnavailable, ErrorText(Outcome.tooMuchHeld).body
             )
@@ -368,7 +369,7 @@ extension Shard {
                 unsafe shard.replyText(line, shape, status, keysRequest.pointee.answer)
             }
         }
-        unsafe state.pointee.release(keysRequest.pointee.heldBytes)
+        unsafe clientMemory.release(keysRequest.pointee.heldBytes)
         unsafe keysRequest.pointee.body.deallocate()
         unsafe keysRequest.pointee.scratch.deallocate()
         unsafe keysRequest.deinitialize(count: 1)

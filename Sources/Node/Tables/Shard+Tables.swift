@@ -1,3 +1,4 @@
+import Buffers
 import Compression
 import Glibc
 import Identity
@@ -164,10 +165,10 @@ extension Shard {
         }
 
         // The reply contains the record, so there must be memory for it before anything is written.
-        if unsafe work.value.count > Message.inlineBytesMax,
-            unsafe !state.pointee.clientMemory.hasRoom(work.value.count)
+        if unsafe work.value.count > ReplyMemory.inlineBytesMax,
+            unsafe !clientMemory.hasRoom(work.value.count)
         {
-            callForRoom()
+            replyMemory.callForRoom()
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)
         }
         let record = store.keyspace.get(key, at: turn.wallMs)
@@ -210,7 +211,7 @@ extension Shard {
         // Non-public data is never compressed. The compressed length would reveal how much of it
         // matches data that an attacker has placed beside it.
         let isCompressible =
-            record.valueCount >= Message.inlineBytesMax && shows(record, to: .nobody)
+            record.valueCount >= ReplyMemory.inlineBytesMax && shows(record, to: .nobody)
         if let field = unsafe work.ifNoneMatch {
             guard
                 let matches = unsafe EntityTag.matches(
@@ -324,7 +325,7 @@ extension Shard {
                 .conflict, "The value is not an object, so it can't be patched: replace it with PUT"
             )
         }
-        if record.mayBeLongText { countRendering(record.valueCount) }
+        if record.mayBeLongText { replyMemory.countRendering(record.valueCount) }
         let most = unsafe JSONMergePatch.countMax(patch: patch, target: record.value)
         let room = UnsafeMutableRawBufferPointer.allocate(byteCount: most, alignment: 8)
         defer { unsafe room.deallocate() }

@@ -1,3 +1,4 @@
+import Buffers
 import Compression
 import Keyspace
 import Machine
@@ -30,9 +31,9 @@ import Wire
     /// Makes the next chunk and returns its length.
     mutating func fill(
         from source: UnsafeRawBufferPointer, by compressor: inout PieceCompressor,
-        countedIn state: UnsafeMutablePointer<NodeState>
+        countedIn clientMemory: ClientMemory
     ) -> Int {
-        unsafe dropChunk(countedIn: state)
+        dropChunk(countedIn: clientMemory)
         let next = min(end, at + PieceCompressor.pieceBytesMax)
         let isLast = endsReply && next == end
         let piece = unsafe compressor.compress(
@@ -42,7 +43,7 @@ import Wire
 
         let framingBytesMax = 32
         chunkBytes = piece.count + framingBytesMax
-        unsafe state.pointee.clientMemory.hold(chunkBytes)
+        clientMemory.hold(chunkBytes)
         let room = UnsafeMutablePointer<UInt8>.allocate(capacity: chunkBytes)
         unsafe chunk = unsafe room
         var writer = unsafe ByteWriter(room, capacity: chunkBytes)
@@ -53,16 +54,16 @@ import Wire
         return writer.count
     }
 
-    mutating func release(countedIn state: UnsafeMutablePointer<NodeState>) {
-        unsafe dropChunk(countedIn: state)
+    mutating func release(countedIn clientMemory: ClientMemory) {
+        dropChunk(countedIn: clientMemory)
         unsafe Unmanaged<CodedReply>.fromOpaque(reply).release()
     }
 
-    private mutating func dropChunk(countedIn state: UnsafeMutablePointer<NodeState>) {
+    private mutating func dropChunk(countedIn clientMemory: ClientMemory) {
         guard let memory = unsafe chunk else { return }
         unsafe memory.deallocate()
         unsafe chunk = nil
-        unsafe state.pointee.release(chunkBytes)
+        clientMemory.release(chunkBytes)
     }
 }
 
@@ -86,7 +87,7 @@ extension Shard {
     mutating func append(
         _ line: Line, _ text: LongText, of reply: CodedReply, endsReply: Bool
     ) -> Bool {
-        let copy = unsafe SharedBytes(text.text.count, countedIn: state) { writer in
+        let copy = SharedBytes(text.text.count, countedIn: clientMemory) { writer in
             unsafe text.text.withUnsafeBytes { unsafe writer.write($0) }
         }
         var from = 0

@@ -1,3 +1,4 @@
+import Buffers
 import Identity
 import Machine
 import Synchronization
@@ -79,7 +80,7 @@ extension Shard {
             guard limit(isStream: isStream).take(place, ignoresShare: isProxy) else { return false }
             transport.reserved[line.number] = place
         }
-        if isStream { unsafe state.pointee.clientMemory.hold(ConnectionLimit.streamBytes) }
+        if isStream { clientMemory.hold(ConnectionLimit.streamBytes) }
         return true
     }
 
@@ -89,7 +90,7 @@ extension Shard {
         let place =
             transport.reserved.isEmpty ? nil : transport.reserved.removeValue(forKey: line.number)
         limit(isStream: isStream).give(place)
-        if isStream { unsafe state.pointee.release(ConnectionLimit.streamBytes) }
+        if isStream { clientMemory.release(ConnectionLimit.streamBytes) }
     }
 
     /// Whether a connection may stay open to listen. If not, the caller refuses and ends it.
@@ -127,8 +128,8 @@ extension Shard {
         guard isStream else { return unsafe state.pointee.sockets.takeCommon() }
         let bytes =
             unsafe (state.pointee.http2Streams.reservedMax + 1) * ConnectionLimit.streamBytes
-        dropUnusedTexts(for: bytes)
-        return unsafe state.pointee.clientMemory.hasRoom(bytes)
+        replyMemory.dropUnusedTexts(for: bytes)
+        return unsafe clientMemory.hasRoom(bytes)
             && state.pointee.http2Streams.takeCommon()
     }
 

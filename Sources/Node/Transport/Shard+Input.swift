@@ -1,3 +1,4 @@
+import Buffers
 import Glibc
 import Machine
 
@@ -131,7 +132,7 @@ extension Shard {
         } else {
             let capacity = max(needed, 2 * Int(input.capacity))
             guard reserveInput(capacity) else {
-                callForRoom()
+                replyMemory.callForRoom()
                 return false
             }
             let larger = UnsafeMutablePointer<UInt8>.allocate(capacity: capacity)
@@ -171,7 +172,7 @@ extension Shard {
         if input.block != Connection.noBlock {
             releaseInputBlock(input.block)
         } else {
-            unsafe state.pointee.release(Int(input.capacity))
+            clientMemory.release(Int(input.capacity))
             unsafe base.deallocate()
         }
         line.input = Input()

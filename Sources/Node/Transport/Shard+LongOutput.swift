@@ -1,3 +1,4 @@
+import Buffers
 import Compression
 import Keyspace
 import Machine
@@ -55,7 +56,7 @@ extension Shard {
             end = start
         }
         guard let place = transport.longLinks.take(link) else {
-            unsafe link.coded?.release(countedIn: state)
+            link.coded?.release(countedIn: clientMemory)
             _ = unsafe SharedBytes.taken(reference)
             return false
         }
@@ -82,7 +83,7 @@ extension Shard {
         // into one piece instead.
         let copy =
             parts.count > 1
-            ? unsafe SharedBytes(text.count, countedIn: state) { unsafe $0.write(text) } : nil
+            ? SharedBytes(text.count, countedIn: clientMemory) { unsafe $0.write(text) } : nil
         var from = 0
         for one in parts {
             guard unsafe append(line, text, from..<one.at, copy), append(line, one.part) else {
@@ -105,9 +106,9 @@ extension Shard {
     mutating func appendCopy(
         _ line: Line, _ bytes: UnsafeRawBufferPointer, _ isNeeded: Bool
     ) -> Bool {
-        let isHeld = reserve(bytes.count)
+        let isHeld = replyMemory.reserve(bytes.count)
         guard isHeld || isNeeded else { return false }
-        let copy = unsafe SharedBytes(bytes.count, countedIn: state, isCounted: isHeld) {
+        let copy = SharedBytes(bytes.count, countedIn: clientMemory, isCounted: isHeld) {
             unsafe $0.write(bytes)
         }
         return append(line, LongPart(copy))
@@ -122,13 +123,14 @@ extension Shard {
         let long = unsafe transport.longLinks.place(number - UInt32(transport.pool.capacity))
         let shared = unsafe SharedBytes.at(long.pointee.bytes)
         if shared.form == .elements, unsafe link.pointee.start == link.pointee.end {
-            let count = unsafe long.pointee.elements.fill(from: shared.bytes, countedIn: state)
+            let count = unsafe long.pointee.elements.fill(
+                from: shared.bytes, countedIn: clientMemory)
             unsafe link.pointee.start = UInt32(BlockPool.blockBytes)
             unsafe link.pointee.end = UInt32(BlockPool.blockBytes + count)
         }
         if unsafe long.pointee.coded != nil, unsafe link.pointee.start == link.pointee.end {
             let count = unsafe long.pointee.coded!.fill(
-                from: shared.bytes, by: &transport.compressor, countedIn: state)
+                from: shared.bytes, by: &transport.compressor, countedIn: clientMemory)
             transport.compressedBytes += PieceCompressor.pieceBytesMax
             unsafe link.pointee.start = UInt32(BlockPool.blockBytes)
             unsafe link.pointee.end = UInt32(BlockPool.blockBytes + count)
@@ -165,31 +167,14 @@ extension Shard {
     private mutating func dropLong(_ number: UInt32) -> UInt32 {
         let place = number - UInt32(transport.pool.capacity)
         var long = unsafe transport.longLinks.place(place).pointee
-        unsafe long.elements.release(countedIn: state)
-        unsafe long.coded?.release(countedIn: state)
+        long.elements.release(countedIn: clientMemory)
+        long.coded?.release(countedIn: clientMemory)
         transport.longLinks.give(place)
         _ = unsafe SharedBytes.taken(long.bytes)
         return long.weight
     }
 
     // MARK: Texts of records
-
-    /// Whether this turn has used up its budget for rendering long values. Requests that can wait
-    /// are then postponed, so that the turn stays short for other clients.
-    mutating func hasMadeEnoughText() -> Bool {
-        guard transport.room.turn == turn.number,
-            transport.room.bytesMade >= ShardSettings.longBytesPerTurn
-        else { return false }
-        transport.room.retryMs = turn.nowMs
-        return true
-    }
-
-    /// Charges work on a long value to this turn.
-    mutating func countRendering(_ bytes: Int) {
-        if transport.room.turn != turn.number { transport.room.bytesMade = 0 }
-        transport.room.turn = turn.number
-        transport.room.bytesMade += bytes
-    }
 
     mutating func textName(
         _ form: SharedTexts.Form, _ record: Record, of table: TableNumber
@@ -199,35 +184,14 @@ extension Shard {
             stamp: record.revision)
     }
 
-    /// A long text: the copy that is being sent to other clients, or a new one. Nil: client memory
-    /// is used up, or `mayWait` is set and this turn's budget for long text is used up.
-    mutating func sharedText(
-        _ name: SharedTexts.Name, count: Int, isNeeded: Bool = false, mayWait: Bool = false,
-        _ write: (inout ByteWriter) -> Void
-    ) -> SharedBytes? {
-        if let known = transport.room.texts.find(name) { return known }
-        if mayWait, hasMadeEnoughText() { return nil }
-        dropUnusedTexts(for: count)
-        var made = unsafe SharedBytes.make(count, countedIn: state, write)
-        if made == nil {
-            callForRoom()
-            guard isNeeded else { return nil }
-            made = unsafe SharedBytes(count, countedIn: state, write)
-        }
-        guard let made else { return nil }
-        countRendering(count)
-        transport.room.texts.add(name, made, nowMs: turn.nowMs)
-        return made
-    }
-
     /// The JSON of an outcome's record; nil if it fits a message or a block. `carryOut` has checked
     /// the memory for it.
     mutating func sharedText(_ outcome: Outcome, count: Int) -> SharedBytes? {
-        guard count > Message.inlineBytesMax, let (form, record) = outcome.recordShown else {
+        guard count > ReplyMemory.inlineBytesMax, let (form, record) = outcome.recordShown else {
             return nil
         }
         let (name, owners) = (textName(form, record, of: outcome.table), store.owners)
-        return sharedText(name, count: count, isNeeded: true) {
+        return replyMemory.sharedText(name, count: count, isNeeded: true) {
             outcome.writeBody(owners, into: &$0)
         }
     }
@@ -267,10 +231,10 @@ extension Outcome {
 
     /// Makes the next text and returns its length.
     mutating func fill(
-        from elements: UnsafeRawBufferPointer, countedIn state: UnsafeMutablePointer<NodeState>
+        from elements: UnsafeRawBufferPointer, countedIn clientMemory: ClientMemory
     ) -> Int {
         if unsafe window == nil {
-            unsafe state.pointee.clientMemory.hold(Self.windowBytes)
+            clientMemory.hold(Self.windowBytes)
             unsafe window = .allocate(capacity: Self.windowBytes)
         }
         let list = unsafe ListForm(elements: elements)
@@ -295,10 +259,10 @@ extension Outcome {
         return writer.count
     }
 
-    mutating func release(countedIn state: UnsafeMutablePointer<NodeState>) {
+    mutating func release(countedIn clientMemory: ClientMemory) {
         guard let memory = unsafe window else { return }
         unsafe memory.deallocate()
         unsafe window = nil
-        unsafe state.pointee.release(Self.windowBytes)
+        clientMemory.release(Self.windowBytes)
     }
 }

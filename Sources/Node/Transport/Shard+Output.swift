@@ -1,3 +1,4 @@
+import Buffers
 import Glibc
 import Machine
 import Wire
@@ -116,7 +117,7 @@ extension Shard {
             unsafe deferReply(line, bytes)
             return true
         }
-        if bytes.count > ShardSettings.copiedBytesMax {
+        if bytes.count > ReplyMemory.copiedBytesMax {
             return unsafe appendCopy(line, bytes, isNeeded)
         }
         var at = 0

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Wire
 
@@ -37,33 +38,33 @@ extension Shard {
     ) -> Rendered {
         guard record.mayBeLongText else { return .length(measure()) }
         let name = textName(form, record, of: table)
-        if wanted != .exactLength, let text = transport.room.texts.find(name) {
+        if wanted != .exactLength, let text = replyMemory.texts.find(name) {
             return wanted == .text ? .text(text) : .length(text.count)
         }
         if hasTooManyParts(record) { return .tooLong }
         let isCopied = record.kind == .json || (form == .value && record.kind == .bytes)
         let most = textBytesMax(isCopied: isCopied)
-        if let count = transport.room.texts.length(of: name) {
+        if let count = replyMemory.texts.length(of: name) {
             if count > most { return .tooLong }
             if wanted == .lengthOnly { return .length(count) }
             if wanted == .text, !hasRoom(forText: count) { return .later }
         }
-        if !isCopied, record.valueCount > Message.inlineBytesMax {
-            if mayWait, hasMadeEnoughText() { return .later }
-            countRendering(record.valueCount)
-        } else if wanted == .text, mayWait, hasMadeEnoughText() {
+        if !isCopied, record.valueCount > ReplyMemory.inlineBytesMax {
+            if mayWait, replyMemory.hasMadeEnoughText() { return .later }
+            replyMemory.countRendering(record.valueCount)
+        } else if wanted == .text, mayWait, replyMemory.hasMadeEnoughText() {
             return .later
         }
         let count = measure()
-        transport.room.texts.note(length: count, of: name)
+        replyMemory.texts.note(length: count, of: name)
         if count > most { return .tooLong }
-        guard wanted == .text, count > Message.inlineBytesMax else { return .length(count) }
-        return sharedText(name, count: count, write).map { .text($0) } ?? .later
+        guard wanted == .text, count > ReplyMemory.inlineBytesMax else { return .length(count) }
+        return replyMemory.sharedText(name, count: count, write).map { .text($0) } ?? .later
     }
 
     /// A text that needs nearly all client memory would wait for ever.
     private func textBytesMax(isCopied: Bool) -> Int {
-        let fitting = unsafe state.pointee.clientMemory.bytesMax / 10 * 9
+        let fitting = clientMemory.bytesMax / 10 * 9
         return isCopied
             ? fitting : min(fitting, max(Self.convertedBytesMax, 2 * settings.valueBytesMax))
     }
@@ -81,10 +82,10 @@ extension Shard {
     }
 
     private mutating func hasRoom(forText count: Int) -> Bool {
-        guard count > Message.inlineBytesMax else { return true }
-        dropUnusedTexts(for: count)
-        if unsafe state.pointee.clientMemory.hasRoom(count) { return true }
-        callForRoom()
+        guard count > ReplyMemory.inlineBytesMax else { return true }
+        replyMemory.dropUnusedTexts(for: count)
+        if clientMemory.hasRoom(count) { return true }
+        replyMemory.callForRoom()
         return false
     }
 
@@ -121,7 +122,7 @@ extension Shard {
     /// the write has happened.
     mutating func mayPatch(_ record: Record, _ work: TableWork) -> Bool {
         guard record.mayBeLongText, !hasTooManyParts(record) else { return true }
-        if !work.isDraft, hasMadeEnoughText() { return false }
+        if !work.isDraft, replyMemory.hasMadeEnoughText() { return false }
         let count = unsafe record.valueCount + work.value.count
         return hasRoom(forText: min(count, textBytesMax(isCopied: record.kind == .json)))
     }
@@ -131,7 +132,7 @@ extension Record {
     /// Whether the JSON may be too long for a message. The longest escape, `\u0000`, has six bytes.
     @inline(__always)
     var mayBeLongText: Bool {
-        valueCount > Message.inlineBytesMax / 6
-            && (kind != .json || valueCount > Message.inlineBytesMax)
+        valueCount > ReplyMemory.inlineBytesMax / 6
+            && (kind != .json || valueCount > ReplyMemory.inlineBytesMax)
     }
 }

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Synchronization
@@ -9,6 +10,13 @@ import Wire
 /// its first record until its client leaves. Meanwhile connections with long replies that have stopped reading
 /// are closed, the one that has been stuck the longest first.
 extension Shard {
+    var clientMemory: ClientMemory { unsafe state.pointee.clientMemory }
+
+    var replyMemory: ReplyMemory {
+        unsafeAddress { unsafe UnsafePointer(store.replyMemoryPlace) }
+        nonmutating unsafeMutableAddress { unsafe store.replyMemoryPlace }
+    }
+
     /// A message about a key of this shard that can't be answered yet.
     @safe struct RoomWaiter {
         let message: UnsafeMutableRawBufferPointer
@@ -27,8 +35,8 @@ extension Shard {
     mutating func waitForRoom(_ message: UnsafeRawBufferPointer, from shard: Int) {
         let copy = UnsafeMutableRawBufferPointer.allocate(byteCount: message.count, alignment: 8)
         unsafe copy.copyMemory(from: message)
-        if transport.room.waiters.isEmpty, transport.room.retryMs != turn.nowMs {
-            transport.room.retryMs = turn.nowMs + ShardSettings.roomRetryMs
+        if transport.room.waiters.isEmpty, replyMemory.retryMs != turn.nowMs {
+            replyMemory.retryMs = turn.nowMs + ReplyMemory.retryAfterMs
         }
         transport.room.waiters.append(
             unsafe RoomWaiter(
@@ -68,10 +76,10 @@ extension Shard {
 
     /// Tries the waiting messages again, in order, until one finds no memory.
     mutating func resumeRoomWaiters() {
-        guard turn.nowMs >= transport.room.retryMs else { return }
-        transport.room.retryMs = turn.nowMs + ShardSettings.roomRetryMs
+        guard turn.nowMs >= replyMemory.retryMs else { return }
+        replyMemory.retryMs = turn.nowMs + ReplyMemory.retryAfterMs
         // The first waiting request may generate long text even if this turn's budget is used up.
-        transport.room.bytesMade = 0
+        replyMemory.bytesMade = 0
         dropEndedWaiters()
         refuseLateWork()
         let waiters = transport.room.waiters
@@ -108,44 +116,17 @@ extension Shard {
         }
     }
 
-    /// Memory was refused: wakes the other shards, so that they close connections that have stopped
-    /// reading.
-    mutating func callForRoom() {
-        unsafe state.pointee.clientMemory.wantedMs.store(turn.nowMs, ordering: .relaxed)
-        // Refusals may come faster than `roomRetryMs`. They must not postpone the next wake-up.
-        let called = unsafe state.pointee.clientMemory.calledMs.load(ordering: .relaxed)
-        guard turn.nowMs >= called + ShardSettings.roomRetryMs else { return }
-        unsafe state.pointee.clientMemory.calledMs.store(turn.nowMs, ordering: .relaxed)
-        for shard in unsafe 0..<state.pointee.shardCount where shard != number {
-            unsafe state.pointee.wakers[shard].wake()
-        }
-    }
-
-    /// Counts memory for a client, if there is room for it. Long texts that are kept only for the next
-    /// reader are dropped first.
-    mutating func reserve(_ bytes: Int) -> Bool {
-        dropUnusedTexts(for: bytes)
-        return unsafe state.pointee.reserve(bytes)
-    }
-
-    /// Called before client memory is reserved, so that no request is refused for texts that nobody reads.
-    mutating func dropUnusedTexts(for bytes: Int) {
-        if !transport.room.texts.isEmpty, unsafe !state.pointee.clientMemory.hasRoom(bytes) {
-            transport.room.texts.dropUnused(nowMs: turn.nowMs)
-        }
-    }
-
     /// Reserves client memory for received bytes. They can't wait, so short input may exceed the
     /// limit by a sixteenth. Otherwise clients that never read would make other clients lose their
     /// connections.
     mutating func reserveInput(_ bytes: Int) -> Bool {
-        if reserve(bytes) { return true }
-        let excess = unsafe state.pointee.clientMemory.bytesMax / 16
-        guard bytes <= 256 * 1024, unsafe state.pointee.clientMemory.hasRoom(bytes - excess) else {
+        if replyMemory.reserve(bytes) { return true }
+        let excess = clientMemory.bytesMax / 16
+        guard bytes <= 256 * 1024, clientMemory.hasRoom(bytes - excess) else {
             return false
         }
-        unsafe state.pointee.clientMemory.hold(bytes)
-        callForRoom()
+        clientMemory.hold(bytes)
+        replyMemory.callForRoom()
         return true
     }
 
@@ -172,15 +153,8 @@ extension Shard {
         unsafe state.pointee.bodyBytes.subtract(bytes, ordering: .relaxed)
         // If only the limit for requests is reached, it does not help to close clients that don't
         // read their replies.
-        if isWithinBound { callForRoom() }
+        if isWithinBound { replyMemory.callForRoom() }
         return false
-    }
-
-    /// Whether any shard has refused an allocation since this shard last freed memory. The refusal
-    /// may be old, because on a busy machine a shard is scheduled late.
-    var roomIsWanted: Bool {
-        unsafe state.pointee.clientMemory.wantedMs.load(ordering: .relaxed)
-            > transport.room.servedMs
     }
 
     /// Closes the connection that has been stuck the longest with a long reply, so that others can be
@@ -188,9 +162,7 @@ extension Shard {
     mutating func closeMostStalled() {
         guard turn.nowMs >= transport.stalledCheckMs else { return }
         transport.stalledCheckMs = turn.nowMs + Self.exhaustedRetryMs
-        transport.room.servedMs = unsafe state.pointee.clientMemory.wantedMs.load(
-            ordering: .relaxed)
-        if !transport.room.texts.isEmpty { transport.room.texts.dropUnused(nowMs: turn.nowMs) }
+        replyMemory.answerCall()
         let wantsBlocks = transport.pool.isExhausted
         var worst: UInt32? = nil
         // A connection that has accepted no bytes for a second is stuck; others are merely slow.
@@ -222,9 +194,9 @@ extension Shard {
     private mutating func hasLongOutput(_ line: Line) -> Bool {
         if case .events(let number) = line.stream {
             let held = unsafe streams.audience.streams.place(number).pointee.heldBytes
-            if held > ShardSettings.copiedBytesMax { return true }
+            if held > ReplyMemory.copiedBytesMax { return true }
         }
         return line.blockCount >= ShardSettings.streamBlocksMax
-            || line.deferredBytes >= ShardSettings.copiedBytesMax
+            || line.deferredBytes >= ReplyMemory.copiedBytesMax
     }
 }

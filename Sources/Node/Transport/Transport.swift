@@ -28,7 +28,7 @@ import Synchronization
 
     var pool: BlockPool
     /// Memory for long replies.
-    var room = ReplyRoom()
+    var room = RoomWaiters()
     /// Parts of output that refer to a shared text instead of holding bytes of their own.
     var longLinks = Slab<LongLink>(countMax: Shard.longLinksMax)
     /// Compresses replies in pieces. `compressedBytes` counts its input during `compressionTurn`.

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire

@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Synchronization
@@ -55,10 +56,10 @@ extension Shard {
     /// and a queue for each key. nil: client memory is full. A short command always fits.
     private mutating func holdForWaiting(_ words: RESPWords) -> HeldBytes? {
         let bytes = 3 * words.packedBytes + words.count * WaitingClients.keyBytes
-        let held = unsafe HeldBytes(countedIn: state)
-        dropUnusedTexts(for: bytes)
+        let held = HeldBytes(countedIn: clientMemory)
+        replyMemory.dropUnusedTexts(for: bytes)
         if held.grow(by: bytes, isNeeded: bytes <= WaitingClients.shortBytesMax) { return held }
-        callForRoom()
+        replyMemory.callForRoom()
         return nil
     }
 

@@ -1,3 +1,4 @@
+import Buffers
 import Journal
 import Keyspace
 import Machine
@@ -32,7 +33,7 @@ struct FunctionLibraries {
     var texts: [[UInt8]] { all.map(\.text.bytes) }
 
     /// Activates the libraries that an earlier run or another node has stored.
-    static func adopt(_ texts: [[UInt8]], _ state: UnsafeMutablePointer<NodeState>, _ log: Log) {
+    static func adopt(_ texts: [[UInt8]], _ state: UnsafeMutablePointer<NodeState>, _ log: Logger) {
         var next = FunctionLibraries()
         for text in texts {
             // This library has loaded before, so allow more time in case the machine is busy.
@@ -126,7 +127,8 @@ extension FunctionLibrary {
         }
         let digits = ScriptMachine.name(of: text)
         guard
-            let machine = unsafe ScriptMachine(owner: .system, forgotten: -1, countedIn: state)
+            let machine = unsafe ScriptMachine(
+                owner: .system, forgotten: -1, countedIn: state.pointee.clientMemory)
         else { return failure("\(Shard.outOfRoom)") }
         machine.begin(digits, version: 2)
         machine.call(function: [])

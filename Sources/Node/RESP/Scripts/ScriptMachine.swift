@@ -1,3 +1,4 @@
+import Buffers
 import CScripts
 import Keyspace
 import Machine
@@ -30,12 +31,12 @@ import Wire
     private var sliceEndNs: UInt64 = 0
 
     /// nil: there is no memory for an interpreter.
-    init?(owner: Principal, forgotten: Int, countedIn state: UnsafeMutablePointer<NodeState>) {
+    init?(owner: Principal, forgotten: Int, countedIn clientMemory: ClientMemory) {
         guard let script = unsafe script_new(Self.bytesMax) else { return nil }
         unsafe self.script = unsafe script
         self.owner = owner
         self.forgotten = forgotten
-        unsafe held = HeldBytes(countedIn: state)
+        held = HeldBytes(countedIn: clientMemory)
         guard counts() else { return nil }
     }
 

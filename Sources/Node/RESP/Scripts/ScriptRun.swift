@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Synchronization
@@ -27,7 +28,7 @@ import Wire
     init(
         _ machine: ScriptMachine, _ text: ScriptText, _ context: RESPContext, mayWrite: Bool,
         mayAdminister: Bool, atMs startedMs: UInt64,
-        countedIn state: UnsafeMutablePointer<NodeState>
+        countedIn clientMemory: ClientMemory
     ) {
         self.machine = machine
         self.text = text

@@ -1,3 +1,4 @@
+import Buffers
 import Journal
 import Keyspace
 import Machine
@@ -39,7 +40,7 @@ extension Shard {
         let event = runLocalCommands(of: run, facts, words, needsAll: needsAll)
         let resp = unsafe resp
         unsafe resp.pointee.out.version = context.version
-        if event == .ended, unsafe run.machine.replyBytes.count <= ShardSettings.copiedBytesMax {
+        if event == .ended, unsafe run.machine.replyBytes.count <= ReplyMemory.copiedBytesMax {
             releaseLogRoom(reservedBytes)
             endAtomicWrites()
             // A write to a strong table is durable only once the end record is synced.
@@ -63,7 +64,7 @@ extension Shard {
     private mutating func allowsDirectRun(
         _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
-        guard words.count <= Self.directWordsMax, words.packedBytes <= Message.inlineBytesMax,
+        guard words.count <= Self.directWordsMax, words.packedBytes <= ReplyMemory.inlineBytesMax,
             mail.pending.hasFreeForRequest, !store.commitPoint.waitsForDisk, !hasOverdueScript,
             !store.transactions.blocksLongWriters
         else { return false }
@@ -126,8 +127,8 @@ extension Shard {
         let parts = unsafe Self.parts(resp.pointee.out, from: start)
         if parts.isEmpty { return unsafe run.machine.run(replyBytes: reply) }
         let whole = unsafe LongText(Array(reply), parts).flattened(
-            heldBy: HeldBytes(countedIn: state), isNeeded: facts.flags.contains(.write))
-        if whole == nil { callForRoom() }
+            heldBy: HeldBytes(countedIn: clientMemory), isNeeded: facts.flags.contains(.write))
+        if whole == nil { replyMemory.callForRoom() }
         return run.machine.run(reply: whole ?? RESPTransaction.outOfRoom)
     }
 
@@ -152,7 +153,7 @@ extension Shard {
         }
         var transaction = RESPTransaction(
             id: mark.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
-            heldReplies: unsafe HeldBytes(countedIn: state))
+            heldReplies: HeldBytes(countedIn: clientMemory))
         transaction.reservedBytes = reservedBytes
         transaction.isMuted = unsafe resp.pointee.mutes
         transaction.asker = run.context.asker

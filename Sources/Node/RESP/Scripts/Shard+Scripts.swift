@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Synchronization
@@ -335,9 +336,9 @@ extension Shard {
         let forgotten = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
         let machine =
             unsafe resp.pointee.machines.take(owner, forgotten: forgotten)
-            ?? ScriptMachine(owner: owner, forgotten: forgotten, countedIn: state)
+            ?? ScriptMachine(owner: owner, forgotten: forgotten, countedIn: clientMemory)
         guard let machine else {
-            callForRoom()
+            replyMemory.callForRoom()
             return .failure(.init("\(Self.outOfRoom)"))
         }
         machine.begin(text.name, version: context.version)
@@ -347,9 +348,9 @@ extension Shard {
             unsafe machine.add(words[place], isKey: place - 3 < keys)
         }
         return .success(
-            unsafe ScriptRun(
+            ScriptRun(
                 machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
-                mayAdminister: mayAdminister, atMs: turn.nowMs, countedIn: state))
+                mayAdminister: mayAdminister, atMs: turn.nowMs, countedIn: clientMemory))
     }
 
     // MARK: Commands called by a script

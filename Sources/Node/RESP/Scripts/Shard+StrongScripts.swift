@@ -1,3 +1,4 @@
+import Buffers
 import Keyspace
 import Machine
 import Wire
@@ -94,11 +95,11 @@ extension Shard {
         }
         if facts.flags.contains(.write) { run.noteWrite() }
         if facts.flags.contains(.denyoom) { currentDraft?.hasScriptAdded = true }
-        var out = unsafe RESPWriter(capacity: 256, countedIn: state)
+        var out = RESPWriter(capacity: 256, countedIn: clientMemory)
         out.version = context.version
         executeInDraft(facts, words, context, into: &out)
         return LongText(unsafe Array(out.written), Self.parts(out))
-            .flattened(heldBy: unsafe HeldBytes(countedIn: state), isNeeded: false)
+            .flattened(heldBy: HeldBytes(countedIn: clientMemory), isNeeded: false)
             ?? dropDraft(.outOfMemory)
     }
 

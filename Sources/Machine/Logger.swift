@@ -1,10 +1,7 @@
 import Glibc
-import Machine
-import Options
-import Wire
 
 /// The value of a field in a log line: text or a whole number.
-protocol LogValue: Sendable, CustomStringConvertible {}
+public protocol LogValue: Sendable, CustomStringConvertible {}
 
 extension String: LogValue {}
 extension Int: LogValue {}
@@ -16,37 +13,50 @@ extension UInt64: LogValue {}
 ///
 /// A line of text is `2026-01-02T03:04:05.678Z info listening address=127.0.0.1:6660`. In JSON the
 /// same event is an object. A line is one write, so lines of several threads don't mix.
-struct Log: Sendable {
-    let level: LogLevel
-    let format: LogFormat
+public struct Logger: Sendable {
+    public enum Level: Int, Sendable {
+        case debug, info, warn, error
 
-    typealias Field = (name: String, value: any LogValue)
+        var name: String { ["debug", "info", "warn", "error"][rawValue] }
+    }
 
-    func debug(_ event: String, _ fields: Field...) { write(.debug, event, fields) }
-    func info(_ event: String, _ fields: Field...) { write(.info, event, fields) }
-    func warn(_ event: String, _ fields: Field...) { write(.warn, event, fields) }
-    func error(_ event: String, _ fields: Field...) { write(.error, event, fields) }
+    public enum Format: Sendable { case text, json }
 
-    private func write(_ level: LogLevel, _ event: String, _ fields: [Field]) {
-        guard level >= self.level else { return }
+    private let level: Level
+    private let format: Format
+
+    public init(level: Level, format: Format) {
+        self.level = level
+        self.format = format
+    }
+
+    public typealias Field = (name: String, value: any LogValue)
+
+    public func debug(_ event: String, _ fields: Field...) { write(.debug, event, fields) }
+    public func info(_ event: String, _ fields: Field...) { write(.info, event, fields) }
+    public func warn(_ event: String, _ fields: Field...) { write(.warn, event, fields) }
+    public func error(_ event: String, _ fields: Field...) { write(.error, event, fields) }
+
+    private func write(_ level: Level, _ event: String, _ fields: [Field]) {
+        guard level.rawValue >= self.level.rawValue else { return }
         let line = Self.line(
             format: format, level: level, event: event, fields: fields,
-            time: HTTPDate.rfc3339(epochMs: Clock.wallMs()))
+            time: Self.time(epochMs: Clock.wallMs()))
         var bytes = Array(line.utf8)
         bytes.append(0x0a)
         _ = unsafe bytes.withUnsafeBytes { unsafe Glibc.write(2, $0.baseAddress, $0.count) }
     }
 
     static func line(
-        format: LogFormat, level: LogLevel, event: String, fields: [Field], time: String
+        format: Format, level: Level, event: String, fields: [Field], time: String
     ) -> String {
         switch format {
         case .text:
-            var line = "\(time) \(level.rawValue) \(event)"
+            var line = "\(time) \(level.name) \(event)"
             for field in fields { line += " \(field.name)=\(plain("\(field.value)"))" }
             return line
         case .json:
-            var line = "{\"time\":\(quoted(time)),\"level\":\(quoted(level.rawValue)),"
+            var line = "{\"time\":\(quoted(time)),\"level\":\(quoted(level.name)),"
             line += "\"event\":\(quoted(event))"
             for field in fields {
                 let text = "\(field.value)"
@@ -55,6 +65,17 @@ struct Log: Sendable {
             }
             return line + "}"
         }
+    }
+
+    /// RFC 3339, in UTC with milliseconds.
+    static func time(epochMs: UInt64) -> String {
+        var seconds = Int(epochMs / 1000)
+        var parts = unsafe tm()
+        unsafe gmtime_r(&seconds, &parts)
+        var text = [UInt8](repeating: 0, count: 32)
+        let count = unsafe strftime(&text, 32, "%Y-%m-%dT%H:%M:%S.", &parts)
+        return String(decoding: text[..<count], as: UTF8.self)
+            + String(1000 + epochMs % 1000).dropFirst() + "Z"
     }
 
     /// Quotes a value if part of it could be taken for the next field.

@@ -1,0 +1,87 @@
+public import Compression
+public import Wire
+
+/// A part of a reply: a range of shared bytes.
+public struct LongPart {
+    public let bytes: SharedBytes
+    public var range: Range<Int>
+    /// The compression state of the reply, or nil; and whether this is the reply's last part.
+    public var coded: CodedReply? = nil
+    public var endsReply = false
+
+    public init(_ bytes: SharedBytes, _ range: Range<Int>? = nil) {
+        self.bytes = bytes
+        self.range = unsafe range ?? 0..<bytes.bytes.count
+    }
+
+    public init(
+        _ bytes: SharedBytes, _ range: Range<Int>? = nil, of coded: CodedReply,
+        endsReply: Bool = false
+    ) {
+        self.init(bytes, range)
+        self.coded = coded
+        self.endsReply = endsReply
+    }
+
+    public var raw: UnsafeRawBufferPointer {
+        unsafe UnsafeRawBufferPointer(rebasing: bytes.bytes[range])
+    }
+}
+
+/// Text with long values in it, by reference: a reply that consists of several records.
+public struct LongText {
+    public struct Part {
+        /// The offset in `text` at which the part is inserted.
+        public var at: Int
+        public let part: LongPart
+
+        public init(at: Int, part: LongPart) {
+            self.at = at
+            self.part = part
+        }
+    }
+
+    public private(set) var text: [UInt8] = []
+    public private(set) var parts: [Part] = []
+    public private(set) var count = 0
+
+    public init(_ text: [UInt8] = [], _ parts: [Part] = []) {
+        self.text = text
+        self.parts = parts
+        count = parts.reduce(text.count) { $0 + $1.part.range.count }
+    }
+
+    public mutating func append(_ byte: UInt8) {
+        text.append(byte)
+        count += 1
+    }
+
+    public mutating func append(_ bytes: UnsafeRawBufferPointer) {
+        unsafe text.append(contentsOf: bytes)
+        count += bytes.count
+    }
+
+    public mutating func append(_ part: LongPart) {
+        parts.append(Part(at: text.count, part: part))
+        count += part.range.count
+    }
+
+    /// Writes all of it, long values too.
+    public func write(into writer: inout ByteWriter) {
+        unsafe text.withUnsafeBytes { bytes in
+            var from = 0
+            for one in parts {
+                unsafe writer.write(UnsafeRawBufferPointer(rebasing: bytes[from..<one.at]))
+                unsafe writer.write(one.part.raw)
+                from = one.at
+            }
+            unsafe writer.write(UnsafeRawBufferPointer(rebasing: bytes[from...]))
+        }
+    }
+
+    public mutating func append(_ other: LongText) {
+        for one in other.parts { parts.append(Part(at: text.count + one.at, part: one.part)) }
+        text += other.text
+        count += other.count
+    }
+}

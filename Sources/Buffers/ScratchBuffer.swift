@@ -1,0 +1,22 @@
+/// A buffer that grows to fit the longest value. A buffer above `keptBytesMax` shrinks again at the
+/// next smaller value.
+@safe public struct ScratchBuffer: ~Copyable {
+    private static let keptBytesMax = 1 << 20
+    public private(set) var base: UnsafeMutableRawPointer
+    private var capacity = 4096
+
+    public init() { unsafe base = .allocate(byteCount: capacity, alignment: 16) }
+
+    deinit { unsafe base.deallocate() }
+
+    /// Space for `bytes` bytes. The previous content is lost.
+    @unsafe
+    public mutating func take(_ bytes: Int) -> UnsafeMutableRawBufferPointer {
+        if bytes > capacity || capacity > Self.keptBytesMax && bytes <= Self.keptBytesMax {
+            unsafe base.deallocate()
+            capacity = max(bytes, 4096)
+            unsafe base = .allocate(byteCount: capacity, alignment: 16)
+        }
+        return unsafe UnsafeMutableRawBufferPointer(start: base, count: bytes)
+    }
+}
