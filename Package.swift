@@ -111,8 +111,16 @@ let package = Package(
             name: "Buffers", dependencies: ["Machine", "Wire", "Keyspace", "Compression"],
             exclude: ["README.md"], swiftSettings: strict),
         .target(
+            name: "Storage",
+            dependencies: [
+                "Buffers", "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options",
+                "Cluster",
+            ],
+            exclude: ["README.md"], swiftSettings: strict),
+        .target(
             name: "Node",
             dependencies: [
+                "Storage",
                 "Buffers",
                 "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "TLS", "HTTP2",
                 "Cluster", "Engine", "Compression", "CConsole", "CPostgres", "CScripts",

@@ -1,9 +1,9 @@
 /// A buffer that grows to fit the longest value. A buffer above `keptBytesMax` shrinks again at the
 /// next smaller value.
 @safe public struct ScratchBuffer: ~Copyable {
-    private static let keptBytesMax = 1 << 20
-    public private(set) var base: UnsafeMutableRawPointer
-    private var capacity = 4096
+    @inlinable static var keptBytesMax: Int { 1 << 20 }
+    public var base: UnsafeMutableRawPointer
+    @usableFromInline var capacity = 4096
 
     public init() { unsafe base = .allocate(byteCount: capacity, alignment: 16) }
 
@@ -11,6 +11,7 @@
 
     /// Space for `bytes` bytes. The previous content is lost.
     @unsafe
+    @inlinable
     public mutating func take(_ bytes: Int) -> UnsafeMutableRawBufferPointer {
         if bytes > capacity || capacity > Self.keptBytesMax && bytes <= Self.keptBytesMax {
             unsafe base.deallocate()

@@ -36,13 +36,14 @@ public import Keyspace
     /// The most texts in the cache. Further texts are rendered, but not shared.
     private static let countMax = 256
     /// The time between two checks for texts that are not used any more.
-    public static let keptMs: UInt64 = 50
+    @inlinable public static var keptMs: UInt64 { 50 }
 
-    private var texts: [(name: Name, bytes: SharedBytes)] = []
+    @usableFromInline var texts: [(name: Name, bytes: SharedBytes)] = []
     /// The lengths of recent texts, also of those that were only measured.
     private var lengths = [(name: Name, count: Int)?](repeating: nil, count: 64)
     public private(set) var dueMs: UInt64 = 0
 
+    @inlinable
     public var isEmpty: Bool { texts.isEmpty }
 
     public func find(_ name: Name) -> SharedBytes? { texts.first { $0.name == name }?.bytes }

@@ -2,6 +2,7 @@ import Identity
 import Keyspace
 import Testing
 
+@testable import Storage
 @testable import Node
 
 private let noonS = Int64(noonMs / 1000)

@@ -1,6 +1,7 @@
 import Identity
 import Testing
 
+@testable import Storage
 @testable import Node
 
 private let noonS = Int64(noonMs / 1000)

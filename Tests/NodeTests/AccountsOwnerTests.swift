@@ -2,6 +2,7 @@ import Glibc
 import Identity
 import Testing
 
+@testable import Storage
 @testable import Node
 
 extension OwnerNumbers {

@@ -1,6 +1,7 @@
 import Keyspace
 import Testing
 
+@testable import Storage
 @testable import Node
 
 @Suite("Events of long lists") struct LateEventsTests {

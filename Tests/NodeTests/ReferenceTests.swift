@@ -2,6 +2,7 @@ import Reference
 import Testing
 import Wire
 
+@testable import Storage
 @testable import Node
 
 /// The reference is written for people, and the route table for the node. Neither may have what the other

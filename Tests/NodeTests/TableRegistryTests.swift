@@ -1,6 +1,7 @@
 import Keyspace
 import Testing
 
+@testable import Storage
 @testable import Node
 
 @Suite struct `The registry of tables` {

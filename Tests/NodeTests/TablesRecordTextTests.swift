@@ -1,6 +1,7 @@
 import Keyspace
 import Testing
 
+@testable import Storage
 @testable import Node
 
 /// A keyspace that a test puts records into, kept while the test reads them.

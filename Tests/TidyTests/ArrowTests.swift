@@ -17,7 +17,12 @@ private let arrows: [String: Set<String>] = [
     "Options": [],
     "Reference": [],
     "Buffers": ["Machine", "Wire", "Keyspace", "Compression", "Synchronization"],
+    "Storage": [
+        "Buffers", "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "Cluster",
+        "Glibc", "Synchronization",
+    ],
     "Node": [
+        "Storage",
         "Buffers",
         "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster", "Engine",
         "Options", "Compression", "CConsole", "CPostgres", "CScripts",

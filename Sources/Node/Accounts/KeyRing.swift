@@ -1,3 +1,4 @@
+import Storage
 import Synchronization
 import Identity
 import Keyspace

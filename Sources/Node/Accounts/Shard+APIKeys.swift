@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Identity
 import Keyspace
@@ -98,7 +99,7 @@ extension Shard {
     /// Stores when each key was last used: once an hour, and only if the key still exists.
     mutating func saveKeyUses() {
         // In a cluster this write could overtake a deletion on another node, and bring the key back.
-        if isInCluster { return }
+        if store.isInCluster { return }
         guard accounts.database == nil else { return }
         for key in accounts.keyRing.takeUnsaved(most: 64) {
             var id: [UInt8] = []

@@ -1,3 +1,4 @@
+import Storage
 import Glibc
 import Identity
 import Keyspace
@@ -270,7 +271,7 @@ extension Shard {
         guard let desk = unsafe accounts.desk else { return }
         while let record = unsafe desk.pointee.nextToStore() {
             if storeInDatabase(record) { continue }
-            if isInCluster, record.table == ReservedTable.accounts {
+            if store.isInCluster, record.table == ReservedTable.accounts {
                 storeShared(record)
             } else {
                 store(record)
@@ -395,7 +396,7 @@ extension Shard {
         figures.tally.count(answer)
         let reply = LoginReply(
             answer, signup: signup, isDatabaseAway: accounts.database?.isAway == true)
-        if isInCluster { return sendShared(reply, for: answer, to: asker) }
+        if store.isInCluster { return sendShared(reply, for: answer, to: asker) }
         sendAnswer(reply.status, reply.extras, reply.body, to: asker.shard, ticket: asker.ticket)
     }
 }

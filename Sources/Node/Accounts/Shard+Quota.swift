@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Wire
 
@@ -6,7 +7,8 @@ extension Shard {
     /// Adds the quota limits and the owner's remaining quota to the head of a reply.
     @inline(never)
     mutating func writeQuota(of owner: UInt32, into writer: inout ByteWriter) {
-        guard let quota = settings.quota, let used = quota.used(by: RecordOwner(rawValue: owner))
+        guard let quota = store.limits.quota,
+            let used = quota.used(by: RecordOwner(rawValue: owner))
         else { return }
         let limit = quota.limit
         if limit.keys != .max {
@@ -19,10 +21,5 @@ extension Shard {
             HTTPReplyHead.field("Quota-Bytes-Limit", decimal: UInt64(limit.bytes), into: &writer)
             HTTPReplyHead.field("Quota-Bytes-Remaining", decimal: left, into: &writer)
         }
-    }
-
-    /// Checks the quota for all writes of a command in advance, so that it does not fail halfway.
-    mutating func fitsQuota(keys: Int, bytes: Int, _ asker: Asker) -> Bool {
-        settings.quota?.allows(Quota.Amount(keys: keys, bytes: bytes), for: asker.principal) ?? true
     }
 }

@@ -1,3 +1,4 @@
+import Storage
 import Identity
 import Keyspace
 import Machine
@@ -66,8 +67,6 @@ struct TokenAuthenticator: ~Copyable {
     private let shared: SharedCredentials
     private var cache: TokenCache
     private var longTokens: TokenCache
-    /// This shard's cache of topic lists.
-    var grants: GrantCopies
     private var endsSeen = 0
     private var endsTaken = 0
     /// The API key whose use was recorded last, and when to record its use again.
@@ -96,7 +95,6 @@ struct TokenAuthenticator: ~Copyable {
         longTokens = TokenCache(
             capacity: Self.cachedLongTokensMax, tokenBytesMax: ApplicationVerifier.tokenBytesMax,
             seed: Randomness.sipKey())
-        grants = GrantCopies(shared.grants)
     }
 
     init(_ settings: AccountSettings) {

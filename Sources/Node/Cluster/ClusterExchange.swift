@@ -99,8 +99,8 @@ import Synchronization
     let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
     /// This node's writes that lost to those of a member which was out of reach.
     let lostWrites = Atomic<UInt64>(0)
-    /// The highest stamp of this node's own writes.
-    let newestStamp = Atomic<UInt64>(0)
+    /// The highest stamp of this node's own writes. The shards' outboxes raise it.
+    nonisolated(unsafe) let newestStamp = UnsafeMutablePointer<Atomic<UInt64>>.allocate(capacity: 1)
     /// The stamp of the strong log after this node's last proposal.
     let agreedStamp = Atomic<UInt64>(0)
     /// The cluster state that this node reports; nil if the node is alone.
@@ -117,6 +117,7 @@ import Synchronization
     private let isRunning = Atomic(false)
 
     init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
+        unsafe newestStamp.initialize(to: Atomic(0))
         self.shardWakers = shardWakers
         startsNew = cluster?.isNew ?? false
         startsAs = cluster?.origin ?? 0

@@ -30,7 +30,7 @@ extension ClusterThread {
 
     /// The time in the newest stamp that this node has given or seen.
     var stampMs: Int64 {
-        let own = Stamp(rawValue: exchange.newestStamp.load(ordering: .relaxed))
+        let own = Stamp(rawValue: unsafe exchange.newestStamp.pointee.load(ordering: .relaxed))
         return max(wallMs, own.milliseconds, replica?.newestStamp.milliseconds ?? 0)
     }
 

@@ -1,3 +1,4 @@
+import Storage
 import Cluster
 import Identity
 import Journal
@@ -13,50 +14,51 @@ extension Shard {
     /// When the shard next has cluster work to do; nil: it has none.
     var clusterDueMs: UInt64? {
         mutating get {
-            if !store.peers.parcels.isEmpty {
-                return max(store.peers.retryMs, turn.nowMs)
+            if !peers.parcels.isEmpty {
+                return max(peers.retryMs, turn.nowMs)
             }
-            if store.peers.isSendingWhole { return turn.nowMs + (store.peers.isBacklogged ? 1 : 0) }
-            if !store.peers.gate.barriers.isEmpty { return turn.nowMs + 1 }
-            if !store.peers.late.isEmpty { return store.peers.lateDueMs }
-            return store.peers.requests.isEmpty ? nil : store.peers.requests[0].endMs
+            if peers.isSendingWhole { return turn.nowMs + (store.outbox.isBacklogged ? 1 : 0) }
+            if !peers.gate.barriers.isEmpty { return turn.nowMs + 1 }
+            if !store.outbox.late.isEmpty { return store.outbox.lateDueMs }
+            return peers.requests.isEmpty ? nil : peers.requests[0].endMs
         }
     }
 
     @inline(never)
     mutating func useClusterClock() {
-        let offsetMs = store.peers.exchange.clockOffsetMs.load(ordering: .relaxed)
+        let offsetMs = peers.exchange.clockOffsetMs.load(ordering: .relaxed)
         turn.wallMs = ClusterClock.time(
             systemMs: turn.wallMs, expectedMs: Int64(turn.nowMs) + offsetMs)
     }
 
     mutating func tendCluster() {
-        if !store.peers.requests.isEmpty { expireStrongRequests() }
-        if store.peers.exchange.hasParcels(for: number) {
-            for parcel in store.peers.exchange.take(for: number) {
+        if !peers.requests.isEmpty { expireStrongRequests() }
+        if peers.exchange.hasParcels(for: number) {
+            for parcel in peers.exchange.take(for: number) {
                 // On a full disk the other parcels wait behind a merge.
                 if case .block(let block) = parcel {
                     setBlock(block)
                 } else {
-                    store.peers.parcels.append(parcel)
+                    peers.parcels.append(parcel)
                 }
             }
         }
         // Messages from the cluster thread wait until the shard has loaded its own files.
-        guard !store.peers.parcels.isEmpty, unsafe store.keeper != nil,
-            turn.nowMs >= store.peers.retryMs
+        guard !peers.parcels.isEmpty, unsafe store.journal != nil,
+            turn.nowMs >= peers.retryMs
         else { return }
         let endNs = Clock.monotonicNs() + Peers.mergeNsMax
         var done = 0
-        while done < store.peers.parcels.count, carryOut(store.peers.parcels[done], until: endNs) {
+        while done < peers.parcels.count, carryOut(peers.parcels[done], until: endNs) {
             done += 1
             if Clock.monotonicNs() > endNs { break }
         }
-        store.peers.parcels.removeFirst(done)
+        peers.parcels.removeFirst(done)
+        announceChanges()
         serveWaiting()
-        if !store.peers.accounts.isEmpty {
-            store.peers.exchange.send(.adopt(store.peers.accounts), to: 0)
-            store.peers.accounts = []
+        if !peers.accounts.isEmpty {
+            peers.exchange.send(.adopt(peers.accounts), to: 0)
+            peers.accounts = []
         }
     }
 
@@ -67,21 +69,21 @@ extension Shard {
         switch parcel {
         case .share(let origin, let stamp, let isNew):
             store.keyspace.share(as: origin, after: stamp)
-            store.peers.isSharing = true
-            store.peers.origin = origin
+            store.outbox.isSharing = true
+            store.outbox.origin = origin
             unsafe state.pointee.desk.set(.cluster, true)
-            store.peers.isNew = isNew
+            peers.isNew = isNew
         case .open(let stamp):
             store.keyspace.restore(stamp)
-            store.peers.isNew = false
+            peers.isNew = false
             measureKeyspace()
             resumeAwaitingStreams()
         case .merge(let entries): return merge(entries, until: endNs)
         case .sync(let number): beginSync(number)
         case .walk(let request): return continueWalk(request)
-        case .endWalk(let number): store.peers.walks[number] = nil
+        case .endWalk(let number): peers.walks[number] = nil
         case .dropTombstones(let stamp):
-            store.peers.flushes = store.peers.flushes.filter { $0.value > stamp }
+            store.outbox.flushes = store.outbox.flushes.filter { $0.value > stamp }
             return !store.keyspace.dropTombstones(upTo: stamp, budget: 256)
         case .adopt(let accounts): adopt(accounts)
         case .answer(let ticket, let status, let body):
@@ -94,18 +96,18 @@ extension Shard {
             openGate(hasMajority: hasMajority)
         case .block: break
         case .overtaken: withholdConfirmations()
-        case .silent(let origin, let sinceMs): store.peers.absences[origin] = sinceMs ... .max
+        case .silent(let origin, let sinceMs): peers.absences[origin] = sinceMs ... .max
         case .returned(let origin, let atMs):
-            guard let sinceMs = store.peers.absences[origin]?.lowerBound else { break }
-            store.peers.absences[origin] = sinceMs...max(sinceMs, atMs)
+            guard let sinceMs = peers.absences[origin]?.lowerBound else { break }
+            peers.absences[origin] = sinceMs...max(sinceMs, atMs)
         case .receipts(let number, let receipts):
-            let step = store.peers.gate.receiptSteps.removeValue(forKey: number)
+            let step = peers.gate.receiptSteps.removeValue(forKey: number)
             step?(&self, receipts)
         case .inquired(let number, let result):
-            let step = store.peers.gate.inquirySteps.removeValue(forKey: number)
+            let step = peers.gate.inquirySteps.removeValue(forKey: number)
             step?(&self, result)
         case .draft(let round, let stamp, let replicas):
-            store.peers.replicas = replicas
+            peers.replicas = replicas
             draft(round: round, after: stamp)
         case .verdict(let isAgreed): answerDraft(isAgreed: isAgreed)
         case .findRecords(let table, let wait, let asker):
@@ -115,7 +117,7 @@ extension Shard {
         case .countSubscribers(let table, let key, let id, let asker):
             sendSubscriberCount(table, key, id: id, to: asker)
         case .published(let channel, let message, let isSharded):
-            store.peers.exchange.mergingBytes.subtract(
+            peers.exchange.mergingBytes.subtract(
                 ClusterExchange.publishedBytes(channel, message), ordering: .relaxed)
             unsafe channel.withUnsafeBytes { channel in
                 unsafe message.withUnsafeBytes {
@@ -130,11 +132,11 @@ extension Shard {
 
     private mutating func merge(_ entries: [Entry], until endNs: UInt64) -> Bool {
         var bytes = 0
-        defer { store.peers.exchange.mergingBytes.subtract(bytes, ordering: .relaxed) }
-        while store.peers.merged < entries.count {
-            let value = entries[store.peers.merged].value
-            guard hasLogRoom(changes: 2, valueBytes: value.count) else {
-                store.peers.retryMs = turn.nowMs + 100
+        defer { peers.exchange.mergingBytes.subtract(bytes, ordering: .relaxed) }
+        while peers.merged < entries.count {
+            let value = entries[peers.merged].value
+            guard store.hasLogRoom(changes: 2, valueBytes: value.count) else {
+                peers.retryMs = turn.nowMs + 100
                 return false
             }
             let isDone = unsafe value.withUnsafeBytes { bytes in
@@ -142,33 +144,33 @@ extension Shard {
                 guard let record = unsafe LogRecord(travelled: bytes) else { return true }
                 guard !hasLocks || lock(record) else { return false }
                 merge(record)
-                if let lock = store.peers.mergeLock.take() { releaseLocks(lock) }
+                if let lock = peers.mergeLock.take() { releaseLocks(lock) }
                 return true
             }
             guard isDone else {
-                store.peers.retryMs = turn.nowMs + 1
+                peers.retryMs = turn.nowMs + 1
                 return false
             }
             bytes += value.count
-            store.peers.merged += 1
-            if store.peers.merged % 16 == 0, Clock.monotonicNs() > endNs { break }
+            peers.merged += 1
+            if peers.merged % 16 == 0, Clock.monotonicNs() > endNs { break }
         }
-        guard store.peers.merged == entries.count else { return false }
-        store.peers.merged = 0
+        guard peers.merged == entries.count else { return false }
+        peers.merged = 0
         return true
     }
 
     /// Locks the key of another node's record, because transactions and long commands need their
     /// keys unchanged. False: the record is still waiting for the lock.
     private mutating func lock(_ record: borrowing LogRecord) -> Bool {
-        if let lock = store.peers.mergeLock {
-            return store.locks.held.contains { $0.transaction == lock }
+        if let lock = peers.mergeLock {
+            return transactions.locks.held.contains { $0.transaction == lock }
         }
-        guard let table = unsafe self.table(record.space, record.table) else { return true }
+        guard let table = unsafe self.store.table(record.space, record.table) else { return true }
         let hash = unsafe store.keyspace.hashing.hash(table, record.key)
         guard mustWait(hash) else { return true }
-        let lock = nextTransaction()
-        store.peers.mergeLock = lock
+        let lock = store.nextTransaction()
+        peers.mergeLock = lock
         requestLocks(
             KeyLocks.Claim(keys: [hash]), for: lock, of: number, ticket: PendingReplies.noTicket)
         return false
@@ -176,7 +178,7 @@ extension Shard {
 
     /// Merges a change made on another node.
     private mutating func merge(_ record: borrowing LogRecord) {
-        guard let table = unsafe self.table(record.space, record.table),
+        guard let table = unsafe self.store.table(record.space, record.table),
             let owner = unsafe store.owners.number(
                 adding: Identifier(high: record.owner.high, low: record.owner.low),
                 name: UnsafeRawBufferPointer(start: nil, count: 0))
@@ -184,32 +186,32 @@ extension Shard {
         let key = unsafe Key(table, record.key, store.keyspace.hashing)
         let type =
             unsafe store.contentTypes.number(of: record.contentType) ?? ContentTypes.unknown
-        store.peers.isMerging = true
-        defer { store.peers.isMerging = false }
+        store.outbox.isMerging = true
+        defer { store.outbox.isMerging = false }
         if record.kind == .evicted {
-            store.peers.isMergingEviction = true
-            defer { store.peers.isMergingEviction = false }
+            store.outbox.isMergingEviction = true
+            defer { store.outbox.isMergingEviction = false }
             store.keyspace.evict(key, upTo: record.stamp)
-            if store.keyspace.changeCount > 0 { recordChanges() }
+            if store.keyspace.changeCount > 0 { store.recordChanges() }
             return
         }
         var incoming = unsafe Incoming(
             key, Value(record.valueKind, record.value, contentType: type), version: record.version,
             stamp: record.stamp, created: record.created, owner: RecordOwner(rawValue: owner),
             expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
-        let absence = store.peers.absences[record.stamp.origin]
+        let absence = peers.absences[record.stamp.origin]
         if let absence { countLoss(of: key, to: record.stamp, during: absence) }
         let flush = absence.flatMap { lastFlush(of: table, before: $0.upperBound) }
         if let cleared = store.keyspace.clearedUpTo(table) ?? flush {
             store.keyspace.takeOutCleared(key, at: turn.wallMs)
-            store.peers.isMerging = false
-            if store.keyspace.changeCount > 0 { recordChanges() }
+            store.outbox.isMerging = false
+            if store.keyspace.changeCount > 0 { store.recordChanges() }
             if record.stamp <= cleared {
                 // The table was cleared after this write, so the deletion must be replicated.
                 incoming.isTombstone = true
                 incoming.stamp = cleared
             } else {
-                store.peers.isMerging = true
+                store.outbox.isMerging = true
             }
         }
         let isSplice = record.kind == .spliced && !incoming.isTombstone
@@ -218,7 +220,7 @@ extension Shard {
             ? store.keyspace.merge(
                 incoming, splicing: record.splice, on: record.base, at: turn.wallMs)
             : store.keyspace.merge(incoming, at: turn.wallMs)
-        if store.keyspace.changeCount > 0 { recordChanges() }
+        if store.keyspace.changeCount > 0 { store.recordChanges() }
         // A half-applied splice must not count as its result. The origin will send the whole
         // record.
         if isSplice, applied == .outOfMemory, record.valueKind.hasMembers {
@@ -229,11 +231,11 @@ extension Shard {
 
     /// A flush could not delete the keys that only an absent member had.
     private func lastFlush(of table: TableNumber, before endMs: Int64) -> Stamp? {
-        let ofAll = store.peers.flushes[nil].flatMap { stamp in
+        let ofAll = store.outbox.flushes[nil].flatMap { stamp in
             let databases = 0..<Int64(RESPDatabases.count)
             return databases.contains { store.tables.number(ofDatabase: $0) == table } ? stamp : nil
         }
-        return [ofAll, store.peers.flushes[table]].compactMap { $0 }
+        return [ofAll, store.outbox.flushes[table]].compactMap { $0 }
             .filter { $0.milliseconds < endMs }.max()
     }
 
@@ -241,19 +243,9 @@ extension Shard {
     private mutating func countLoss(of key: Key, to stamp: Stamp, during time: ClosedRange<Int64>) {
         guard time.contains(stamp.milliseconds), key.table >= ReservedTable.count,
             let own = store.keyspace.lastVersion(of: key)?.stamp, own < stamp,
-            own.origin == store.peers.origin, time.contains(own.milliseconds)
+            own.origin == store.outbox.origin, time.contains(own.milliseconds)
         else { return }
-        store.peers.exchange.lostWrites.add(1, ordering: .relaxed)
-    }
-
-    mutating func table(_ space: Space, _ name: UnsafeRawBufferPointer) -> TableNumber? {
-        if let known = unsafe store.tables.number(of: name, in: space),
-            !store.tables[known].isAwaited
-        {
-            return known
-        }
-        return unsafe store.registry.number(
-            of: name, in: space, adding: true, updating: &store.tables)
+        peers.exchange.lostWrites.add(1, ordering: .relaxed)
     }
 
     /// Applies a record of an internal table as soon as it arrives.
@@ -271,7 +263,7 @@ extension Shard {
         }
         guard record.kind == .updated else { return }
         switch table {
-        case ReservedTable.accounts: store.peers.accounts.append(unsafe Array(record.value))
+        case ReservedTable.accounts: peers.accounts.append(unsafe Array(record.value))
         case ReservedTable.owners:
             guard let id = unsafe Identifier(record.key.bytes), unsafe record.value.count > 2 else {
                 return
@@ -286,7 +278,7 @@ extension Shard {
                 applyFromAnotherNode(end)
             }
         case ReservedTable.settings
-        where unsafe record.key.elementsEqual(FunctionLibraries.storedName):
+        where unsafe record.key.elementsEqual(StoredSetting.functionsName):
             guard let texts = try? unsafe RDBPayload.readLibraries(record.value) else { return }
             unsafe FunctionLibraries.adopt(texts, state, log)
         case ReservedTable.settings:
@@ -294,7 +286,7 @@ extension Shard {
                 return enforce(option, value, at: record.stamp)
             }
             guard case .settings(let settings) = unsafe TableSettingsBody.parse(record.value),
-                let table = unsafe self.table(.shared, record.key)
+                let table = unsafe self.store.table(.shared, record.key)
             else { return }
             store.registry.change(table, settings)
             unsafe state.pointee.wakeAll()
@@ -315,13 +307,13 @@ extension Shard {
 
     /// Sends the next slice of a scan. True: the slice has been sent.
     private mutating func continueWalk(_ request: ClusterWalk) -> Bool {
-        var walk = store.peers.walks[request.number] ?? Peers.Walk(request: request)
+        var walk = peers.walks[request.number] ?? Peers.Walk(request: request)
         let startNs = Clock.monotonicNs()
         var entries: [Entry] = []
         var bytes = 0
         while bytes < Peers.sliceBytes, Clock.monotonicNs() - startNs < Peers.sliceNsMax {
             if let long = walk.long.popLast() {
-                guard let entry = entry(of: long) else { continue }
+                guard let entry = store.entry(of: long) else { continue }
                 bytes += entry.value.count
                 entries.append(entry)
                 continue
@@ -335,13 +327,13 @@ extension Shard {
             // The table is registered, because the record's writer looked it up.
             store.registry.update(&store.tables)
             let isMore = store.keyspace.walk(&cursor) { record in
-                guard record.stamp > request.after, !Self.isForThisNode(record.table),
+                guard record.stamp > request.after, !Store.isForThisNode(record.table),
                     request.origin.map({ $0 == record.stamp.origin }) ?? true
                 else { return }
-                if record.valueCount >= Peers.longBytesMin {
+                if record.valueCount >= ClusterOutbox.longBytesMin {
                     long.append(unsafe RecordName(table: record.table, key: Array(record.key)))
                 } else {
-                    found.append(Self.entry(of: record, store.tables, owners, types))
+                    found.append(Store.entry(of: record, store.tables, owners, types))
                 }
             }
             walk.cursor = cursor
@@ -351,8 +343,8 @@ extension Shard {
             entries += found
         }
         let isEnd = walk.isAtEnd && walk.long.isEmpty
-        store.peers.walks[request.number] = isEnd ? nil : walk
-        store.peers.exchange.send(
+        peers.walks[request.number] = isEnd ? nil : walk
+        peers.exchange.send(
             .walked(number: request.number, entries, isEnd: isEnd))
         return true
     }

@@ -1,3 +1,5 @@
+import Storage
+
 /// Sends the messages of Redis channels to the other nodes.
 extension Shard {
     /// Forwards a published message to the other nodes. The reply to the publisher counts only this
@@ -5,8 +7,8 @@ extension Shard {
     mutating func publishToNodes(
         _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer, isSharded: Bool
     ) {
-        guard store.peers.isSharing else { return }
-        store.peers.exchange.send(
+        guard store.outbox.isSharing else { return }
+        peers.exchange.send(
             .published(
                 channel: unsafe Array(channel), message: unsafe Array(message), isSharded: isSharded
             ))
@@ -14,8 +16,8 @@ extension Shard {
 
     /// Publishes the message of a strong script here and on the other nodes.
     mutating func publishEverywhere(_ one: DraftedMessage) {
-        store.peers.exchange.deliver(one.channel, one.text, isSharded: one.isSharded)
-        store.peers.exchange.send(
+        peers.exchange.deliver(one.channel, one.text, isSharded: one.isSharded)
+        peers.exchange.send(
             .published(channel: one.channel, message: one.text, isSharded: one.isSharded))
     }
 }

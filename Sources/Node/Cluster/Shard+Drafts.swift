@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Cluster
 import Keyspace
@@ -13,16 +14,7 @@ extension Shard {
     /// Strong requests outlive disconnected clients, so the connection limit does not bound them.
     private static var strongRequestsMax: Int { 65_536 }
 
-    var currentDraft: Draft? { mutating get { store.peers.draft } }
-
-    /// Whether `store.keyspace` currently points to the draft.
-    @inline(__always)
-    var isDrafting: Bool { mutating get { store.peers.isDrafting } }
-
-    /// Whether the cluster has to agree on the reads and writes of a table.
-    mutating func isStrong(_ table: TableNumber) -> Bool {
-        isInCluster && consistency(of: table) == .strong
-    }
+    var currentDraft: Draft? { mutating get { peers.draft } }
 
     // MARK: Waiting
 
@@ -44,27 +36,27 @@ extension Shard {
     /// or with false if no majority confirms that. Returns false, and never calls it, if too many
     /// requests wait.
     mutating func afterAgreement(_ step: @escaping (inout Shard, Bool) -> Void) -> Bool {
-        guard store.peers.requests.count < Self.strongRequestsMax else { return false }
+        guard peers.requests.count < Self.strongRequestsMax else { return false }
         enqueue(StrongRequest(then: step))
         return true
     }
 
     private mutating func enqueue(_ request: StrongRequest) {
         request.endMs = turn.nowMs + StrongRequest.patienceMs
-        store.peers.requests.append(request)
+        peers.requests.append(request)
         askForRound()
     }
 
     private mutating func askForRound() {
-        guard !store.peers.wantsRound, let last = store.peers.requests.last, last.reply == nil
+        guard !peers.wantsRound, let last = peers.requests.last, last.reply == nil
         else { return }
-        store.peers.wantsRound = true
-        store.peers.exchange.send(.wantRound(shard: number))
+        peers.wantsRound = true
+        peers.exchange.send(.wantRound(shard: number))
     }
 
     private mutating func takeRequests(while holds: (StrongRequest) -> Bool) -> [StrongRequest] {
-        let taken = Array(store.peers.requests.prefix(while: holds))
-        store.peers.requests.removeFirst(taken.count)
+        let taken = Array(peers.requests.prefix(while: holds))
+        peers.requests.removeFirst(taken.count)
         return taken
     }
 
@@ -79,7 +71,7 @@ extension Shard {
     }
 
     mutating func giveUpStrongRequests() {
-        store.peers.wantsRound = false
+        peers.wantsRound = false
         for request in takeRequests(while: { _ in true }) { giveUp(request) }
     }
 
@@ -97,24 +89,24 @@ extension Shard {
     mutating func draft(round: UInt64, after stamp: Stamp) {
         takeNewRules()
         var entries: [Entry] = []
-        if !store.peers.requests.isEmpty {
+        if !peers.requests.isEmpty {
             let count = runRequests(after: stamp)
             entries = endDraft()
             let isTooLarge = StrongLog.bytes(of: entries) > StrongLog.proposalBytesMax
-            if let failure = store.peers.draft?.failure.take() ?? (isTooLarge ? .tooLarge : nil) {
+            if let failure = peers.draft?.failure.take() ?? (isTooLarge ? .tooLarge : nil) {
                 // The last request is at fault. Those before it run again in the next round.
                 entries = []
                 forgetReplies()
-                store.peers.requests.remove(at: count - 1).fail(&self, failure)
+                peers.requests.remove(at: count - 1).fail(&self, failure)
             }
         }
-        store.peers.exchange.send(.drafted(number: round, shard: number, entries))
-        store.peers.wantsRound = false
+        peers.exchange.send(.drafted(number: round, shard: number, entries))
+        peers.wantsRound = false
         askForRound()
     }
 
     private mutating func forgetReplies() {
-        for request in store.peers.requests.prefix(while: { $0.reply != nil }) {
+        for request in peers.requests.prefix(while: { $0.reply != nil }) {
             request.reply = nil
         }
     }
@@ -122,12 +114,12 @@ extension Shard {
     /// Returns how many requests the draft covers.
     private mutating func runRequests(after stamp: Stamp) -> Int {
         forgetReplies()
-        if store.peers.draft == nil { store.peers.draft = try? Draft(store.keyspace.makeDraft()) }
-        let draft = store.peers.draft
-        draft?.keyspace.share(as: store.peers.origin, after: max(stamp, store.keyspace.clock.last))
+        if peers.draft == nil { peers.draft = try? Draft(store.keyspace.makeDraft()) }
+        let draft = peers.draft
+        draft?.keyspace.share(as: store.outbox.origin, after: max(stamp, store.keyspace.clock.last))
         let endNs = Clock.monotonicNs() + Self.draftNsMax
         var count = 0
-        for request in store.peers.requests {
+        for request in peers.requests {
             request.reply = run(request, in: draft)
             count += 1
             if let draft, max(draft.bytes, draft.keyspace.liveBytes) > Self.draftBytesMax { break }
@@ -144,7 +136,7 @@ extension Shard {
         if !request.writes, !hasLocks, draft.names.isDisjoint(with: request.names) {
             return request.run(&self)
         }
-        if request.growthBytes > 0, !mayGrow(by: request.growthBytes + draft.bytes) {
+        if request.growthBytes > 0, !store.mayGrow(by: request.growthBytes + draft.bytes) {
             return { fail(&$0, .outOfMemory) }
         }
         for name in request.names where !draft.names.contains(name) {
@@ -158,26 +150,18 @@ extension Shard {
         let stamp = draft.keyspace.clock.last
         draft.hasScriptAdded = false
         swap(&store.keyspace, &draft.keyspace)
-        store.peers.isDrafting = true
+        store.isDrafting = true
         let reply = request.run(&self)
-        store.peers.isDrafting = false
+        store.isDrafting = false
         swap(&store.keyspace, &draft.keyspace)
         collect(request, after: stamp, in: draft)
-        if draft.hasScriptAdded, !mayGrow(by: draft.bytes) { draft.failure = .outOfMemory }
+        if draft.hasScriptAdded, !store.mayGrow(by: draft.bytes) { draft.failure = .outOfMemory }
         return reply
-    }
-
-    /// The merge of an agreed record cannot be refused, so the memory limit is checked here.
-    private mutating func mayGrow(by bytes: Int) -> Bool {
-        if store.keyspace.freeBytes >= (settings.evicts ? 1 : bytes) { return true }
-        figures.tally.refusedForMemory &+= 1
-        reachMemoryLimit(for: bytes)
-        return false
     }
 
     /// Empties the draft, and returns the records that were written in it.
     private mutating func endDraft() -> [Entry] {
-        guard let draft = store.peers.draft else { return [] }
+        guard let draft = peers.draft else { return [] }
         for name in draft.names {
             unsafe name.key.withUnsafeBytes { bytes in
                 let key = unsafe Key(name.table, bytes, store.keyspace.hashing)
@@ -200,7 +184,7 @@ extension Shard {
                 unsafe draft.keyspace.lastVersion(of: Key(name.table, $0, store.keyspace.hashing))
             }
             guard let record, record.stamp > stamp else { continue }
-            let entry = Self.entry(of: record, store.tables, store.owners, store.contentTypes)
+            let entry = Store.entry(of: record, store.tables, store.owners, store.contentTypes)
             draft.bytes += StrongLog.bytes(of: [entry])
             entries.append(entry)
         }

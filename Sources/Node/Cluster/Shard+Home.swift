@@ -1,3 +1,4 @@
+import Storage
 import Cluster
 import Keyspace
 import Machine
@@ -66,7 +67,7 @@ struct HomeGate {
 
 /// A read-modify-write runs only while this node is the cluster's home. See `Home`.
 extension Shard {
-    var receiptWaitCount: Int { mutating get { store.peers.gate.receiptSteps.count } }
+    var receiptWaitCount: Int { mutating get { peers.gate.receiptSteps.count } }
 
     /// How long a change of access rights waits for a live member to acknowledge it.
     private static var receiptWaitMs: Int64 { 10_000 }
@@ -76,31 +77,28 @@ extension Shard {
         "Most nodes of the cluster did not confirm the change: it may still take effect"
     }
 
-    @inline(__always)
-    var isInCluster: Bool { mutating get { store.peers.isSharing } }
-
     // MARK: Waiting for the home
 
     /// Whether this node is the home, and so may run a write. If not, it asks to become the home. A
     /// plain write, which does not read first, goes on without a home that is slow or out of reach.
     @inline(never)
     mutating func claimHome(isPlain: Bool = false) -> HomeGate.Claim {
-        guard isInCluster else { return .here }
-        if let block = store.peers.gate.refusal {
+        guard store.isInCluster else { return .here }
+        if let block = peers.gate.refusal {
             return isPlain && !block.refusesAll ? .here : .refused(block)
         }
-        let isOpen = store.peers.gate.isOpen
-        if isOpen, turn.nowMs < store.peers.exchange.homeUntilMs.load(ordering: .acquiring) {
+        let isOpen = peers.gate.isOpen
+        if isOpen, turn.nowMs < peers.exchange.homeUntilMs.load(ordering: .acquiring) {
             return .here
         }
-        if !store.peers.gate.hasAsked { store.peers.exchange.send(.wantHome(anew: isOpen)) }
-        store.peers.gate.hasAsked = true
-        return isPlain && store.peers.gate.block == .slow ? .here : .waits
+        if !peers.gate.hasAsked { peers.exchange.send(.wantHome(anew: isOpen)) }
+        peers.gate.hasAsked = true
+        return isPlain && peers.gate.block == .slow ? .here : .waits
     }
 
     /// The reply to a client's write while this node takes none at all.
     var writeRefusal: Outcome? {
-        guard let block = store.peers.gate.block, block.refusesAll else { return nil }
+        guard let block = peers.gate.block, block.refusesAll else { return nil }
         return .error(.serviceUnavailable, block.sentence)
     }
 
@@ -108,14 +106,14 @@ extension Shard {
     /// home.
     mutating func awaitHome(_ line: Line) {
         line.flags.insert(.awaitsHome)
-        store.peers.gate.lines.insert(line.number)
+        peers.gate.lines.insert(line.number)
     }
 
     /// Call after `claimHome` has failed. Calls `step` once this node is the home, or with the
     /// reason why it cannot be.
     mutating func atHome(_ step: @escaping (inout Shard, WriteBlock?) -> Void) {
-        store.peers.gate.steps.append { shard, _ in
-            let refusal = shard.store.peers.gate.refusal
+        peers.gate.steps.append { shard, _ in
+            let refusal = shard.peers.gate.refusal
             step(&shard, refusal)
         }
     }
@@ -123,19 +121,19 @@ extension Shard {
     /// Asks all members to make this node the home. Then calls `step` with whether a majority has
     /// answered.
     mutating func withMajority(_ step: @escaping (inout Shard, _ hasMajority: Bool) -> Void) {
-        guard isInCluster else { return step(&self, true) }
-        guard store.peers.gate.refusal == nil else { return step(&self, false) }
-        store.peers.gate.steps.append(step)
-        store.peers.exchange.send(.wantHome(anew: true))
+        guard store.isInCluster else { return step(&self, true) }
+        guard peers.gate.refusal == nil else { return step(&self, false) }
+        peers.gate.steps.append(step)
+        peers.exchange.send(.wantHome(anew: true))
     }
 
     /// This node stays the home from `holdHome` until `releaseHome`.
-    mutating func holdHome() { store.peers.gate.users += 1 }
-    mutating func releaseHome() { store.peers.gate.users -= 1 }
+    mutating func holdHome() { peers.gate.users += 1 }
+    mutating func releaseHome() { peers.gate.users -= 1 }
 
     mutating func openGate(hasMajority: Bool) {
-        store.peers.gate.isOpen = true
-        store.peers.gate.openedTurn = turn.number
+        peers.gate.isOpen = true
+        peers.gate.openedTurn = turn.number
         takeNewRules()
         serveWaiting()
         runSteps(hasMajority: hasMajority)
@@ -143,34 +141,34 @@ extension Shard {
     }
 
     mutating func setBlock(_ block: WriteBlock?) {
-        store.peers.gate.block = block
-        if store.peers.gate.refusal != nil {
+        peers.gate.block = block
+        if peers.gate.refusal != nil {
             runSteps(hasMajority: false)
         } else {
             let resp = unsafe resp
-            unsafe resp.pointee.called += store.peers.gate.woken
-            store.peers.gate.woken = []
+            unsafe resp.pointee.called += peers.gate.woken
+            peers.gate.woken = []
         }
         wakeLines()
     }
 
     private mutating func runSteps(hasMajority: Bool) {
-        let steps = store.peers.gate.steps
-        store.peers.gate.steps = []
-        store.peers.gate.hasAsked = false
+        let steps = peers.gate.steps
+        peers.gate.steps = []
+        peers.gate.hasAsked = false
         for step in steps { step(&self, hasMajority) }
     }
 
     /// Lets the connections that wait for the home try again.
     private mutating func wakeLines() {
-        let lines = store.peers.gate.lines
-        store.peers.gate.lines = []
+        let lines = peers.gate.lines
+        peers.gate.lines = []
         for number in lines {
             let line = transport.line(number)
             guard line.flags.contains(.awaitsHome) else { continue }
             // The request of another protocol is a step, which its successors must not overtake.
-            if !store.peers.gate.steps.isEmpty, unsafe line.resp == nil {
-                store.peers.gate.lines.insert(number)
+            if !peers.gate.steps.isEmpty, unsafe line.resp == nil {
+                peers.gate.lines.insert(number)
                 continue
             }
             line.flags.remove(.awaitsHome)
@@ -186,13 +184,13 @@ extension Shard {
         count: Int? = nil, timeoutMs: Int64? = nil,
         _ step: @escaping (inout Shard, Receipts) -> Void
     ) {
-        guard isInCluster else { return step(&self, Receipts(count: 0, others: 0)) }
-        store.peers.gate.lastWait += 1
+        guard store.isInCluster else { return step(&self, Receipts(count: 0, others: 0)) }
+        peers.gate.lastWait += 1
         let wait = ReceiptWait(
-            shard: number, number: store.peers.gate.lastWait, count: count,
+            shard: number, number: peers.gate.lastWait, count: count,
             timeoutMs: timeoutMs ?? Self.receiptWaitMs)
-        store.peers.gate.receiptSteps[wait.number] = step
-        store.peers.exchange.send(.wantReceipts(wait))
+        peers.gate.receiptSteps[wait.number] = step
+        peers.exchange.send(.wantReceipts(wait))
     }
 
     /// Delivers a reply once all living members have applied the change that it reports.
@@ -212,36 +210,36 @@ extension Shard {
         case .sent: condition = .sent(flushChanges())
         case .stored(let versions):
             guard !versions.contains(where: { lacks($0) }) else {
-                store.peers.exchange.send(.failed(number: number))
+                peers.exchange.send(.failed(number: number))
                 return true
             }
             let position = store.keyspace.position
-            unsafe store.keeper?.pointee.wantSync(upTo: position, from: 0)
+            unsafe store.journal?.pointee.wantSync(upTo: position, from: 0)
             condition = .synced(position, untilMs: turn.nowMs + UInt64(Inquiry.versionsTimeoutMs))
         case .closed:
             // Connections that waited for the home get one turn before it is given up again.
-            if store.peers.gate.openedTurn == turn.number { return false }
-            store.peers.gate.isOpen = false
+            if peers.gate.openedTurn == turn.number { return false }
+            peers.gate.isOpen = false
             condition = .closed
         case .drained:
             readMailboxes()
-            condition = .unlocked(store.locks.waitingNumbers.upperBound)
+            condition = .unlocked(transactions.locks.waitingNumbers.upperBound)
         }
-        store.peers.gate.barriers.append((number, condition))
+        peers.gate.barriers.append((number, condition))
         return true
     }
 
     /// Reports the barriers that the shard has reached. Called after the commit point.
     mutating func passBarriers() {
-        let barriers = store.peers.gate.barriers
-        store.peers.gate.barriers = []
+        let barriers = peers.gate.barriers
+        peers.gate.barriers = []
         for (number, var condition) in barriers {
             if isMet(&condition) {
-                store.peers.exchange.send(.passed(number: number))
+                peers.exchange.send(.passed(number: number))
             } else if case .synced(_, let untilMs) = condition, turn.nowMs >= untilMs {
-                store.peers.exchange.send(.failed(number: number))
+                peers.exchange.send(.failed(number: number))
             } else {
-                store.peers.gate.barriers.append((number, condition))
+                peers.gate.barriers.append((number, condition))
             }
         }
     }
@@ -250,17 +248,17 @@ extension Shard {
         switch condition {
         case .closed:
             publishMailboxes()
-            return store.peers.gate.users == 0 && !hasUnsentMail()
+            return peers.gate.users == 0 && !hasUnsentMail()
         case .unlocked(let end):
-            guard store.locks.waitingNumbers.lowerBound >= end, !hasLongHomeWrite
+            guard transactions.locks.waitingNumbers.lowerBound >= end, !hasLongHomeWrite
             else { return false }
             condition = .sent(flushChanges())
             sendSafeChanges()
             tendTransfers()
             return isMet(&condition)
-        case .sent(let flush): return store.peers.isDone(flush)
+        case .sent(let flush): return peers.isDone(flush)
         case .synced(let position, _):
-            return unsafe store.keeper?.pointee.covers(position, from: 0) == true
+            return unsafe store.journal?.pointee.covers(position, from: 0) == true
         }
     }
 }

@@ -1,3 +1,4 @@
+import Storage
 import Cluster
 import Keyspace
 import Machine
@@ -12,13 +13,13 @@ extension Shard {
     /// Calls `step` with the result. nil: there was none in time, or too many clients wait.
     mutating func inquire(_ subject: Inquiry.Subject, _ step: @escaping (inout Shard, Int?) -> Void)
     {
-        guard store.peers.gate.inquirySteps.count < Self.inquiriesMax else {
+        guard peers.gate.inquirySteps.count < Self.inquiriesMax else {
             return step(&self, nil)
         }
-        store.peers.gate.lastWait += 1
-        let inquiry = Inquiry(subject: subject, shard: number, number: store.peers.gate.lastWait)
-        store.peers.gate.inquirySteps[inquiry.number] = step
-        store.peers.exchange.send(.inquire(inquiry))
+        peers.gate.lastWait += 1
+        let inquiry = Inquiry(subject: subject, shard: number, number: peers.gate.lastWait)
+        peers.gate.inquirySteps[inquiry.number] = step
+        peers.exchange.send(.inquire(inquiry))
     }
 
     /// Writes the header `X-Needletail-Token`. The token is the newest stamp of any shard on this
@@ -27,9 +28,9 @@ extension Shard {
     @inline(never)
     mutating func writeToken(_ shape: ReplyShape, into writer: inout ByteWriter) {
         let stamp =
-            shape.contains(.agreed)
-            ? store.peers.exchange.agreedStamp.load(ordering: .acquiring) & ~0xFF
-            : store.peers.exchange.newestStamp.load(ordering: .relaxed)
+            unsafe shape.contains(.agreed)
+            ? peers.exchange.agreedStamp.load(ordering: .acquiring) & ~0xFF
+            : peers.exchange.newestStamp.pointee.load(ordering: .relaxed)
         HTTPReplyHead.field("X-Needletail-Token", decimal: stamp, into: &writer)
     }
 
@@ -73,7 +74,7 @@ extension Shard {
     /// write on another node may have just created the table.
     private mutating func listsUnknownTable(_ raw: UnsafeRawBufferPointer) -> Bool {
         let field = unsafe http.head.pointee.range(.xConsistency)
-        guard field != nil || settings.isStrongByDefault, !isLoading else { return false }
+        guard field != nil || store.limits.isStrongByDefault, !isLoading else { return false }
         let wanted = field.flatMap {
             unsafe Request.consistency(.init(rebasing: raw[Int($0.start)..<Int($0.end)]))
         }
@@ -84,7 +85,7 @@ extension Shard {
             parts.count <= 2, last.elementsEqual("keys".utf8) || last.elementsEqual("store".utf8)
         else { return false }
         let name = parts.count == 2 ? parts[0] : ArraySlice("\(TableName.defaultName)".utf8)
-        return unsafe name.withUnsafeBytes { unsafe table($0, adding: false) } == nil
+        return unsafe name.withUnsafeBytes { unsafe store.table($0, adding: false) } == nil
     }
 
     /// Suspends a request, which stays in the input. The returned closure resumes it, or refuses it
@@ -93,13 +94,13 @@ extension Shard {
         _ line: Line, isHead: Bool
     ) -> (inout Shard, StaticString?) -> Void {
         line.flags.insert(.awaitsWrite)
-        store.peers.gate.lastWait += 1
-        let (index, wait) = (line.number, store.peers.gate.lastWait)
-        store.peers.gate.suspended[index] = wait
+        peers.gate.lastWait += 1
+        let (index, wait) = (line.number, peers.gate.lastWait)
+        peers.gate.suspended[index] = wait
         return { shard, refusal in
             // Another connection may have the slot by now.
-            guard shard.store.peers.gate.suspended[index] == wait else { return }
-            shard.store.peers.gate.suspended[index] = nil
+            guard shard.peers.gate.suspended[index] == wait else { return }
+            shard.peers.gate.suspended[index] = nil
             let line = shard.transport.line(index)
             guard line.flags.remove(.awaitsWrite) != nil, line.state == .open else { return }
             line.flags.insert(.hasWrite)
@@ -118,12 +119,12 @@ extension Shard {
         }
         let count: Int? = unsafe key.withUnsafeBytes { key in
             guard let table else { return number == 0 ? 0 : nil }
-            guard unsafe shard(of: key, in: table) == number else { return nil }
+            guard unsafe store.shard(of: key, in: table) == number else { return nil }
             let hash = unsafe store.keyspace.hashing.hash(table, key)
-            return unsafe streams.publisher.interest.listeners(of: table, hash, key)
+            return unsafe store.feed.interest.listeners(of: table, hash, key)
         }
         guard let count else { return }
-        store.peers.exchange.send(
+        peers.exchange.send(
             .sendNote(.subscribers(id: id, UInt32(clamping: count)), to: asker))
     }
 }

@@ -1,3 +1,4 @@
+import Storage
 import Cluster
 import Keyspace
 import Machine
@@ -13,7 +14,7 @@ extension Shard {
             return replyError(line, shape, .contentTooLarge, "A request to join has at most 8 KiB")
         }
         guard !isLoading else { return replyLoading(line, shape) }
-        guard store.peers.exchange.start() else {
+        guard peers.exchange.start() else {
             return replyError(
                 line, shape, .forbidden,
                 "This node runs alone: nobody can join it without CLUSTER_SECRET in its environment"
@@ -23,52 +24,52 @@ extension Shard {
         let ticket = awaitAnswer(line, shape)
         var call = JoinCall(shard: number, ticket: ticket)
         call.host = SocketAddress.local(of: transport.fd(of: line)).map(ClusterDoor.host) ?? ""
-        store.peers.exchange.send(.asked(call, body: body))
+        peers.exchange.send(.asked(call, body: body))
     }
 
     /// All members; empty: the node is alone.
     var clusterNodes: [ClusterView.Node] {
-        mutating get { store.peers.exchange.view.withLock { $0?.nodes ?? [] } }
+        mutating get { peers.exchange.view.withLock { $0?.nodes ?? [] } }
     }
 
     /// `CLUSTER FORGET`: a member is gone for good.
-    mutating func forgetNode(_ origin: Origin) { store.peers.exchange.send(.forget(origin)) }
+    mutating func forgetNode(_ origin: Origin) { peers.exchange.send(.forget(origin)) }
 
     /// `CLUSTER FORGET` with FORCE, for when the remaining members are not a majority.
     mutating func regroup(without gone: [Origin]) {
-        store.peers.exchange.send(.regroup(without: gone))
+        peers.exchange.send(.regroup(without: gone))
     }
 
     /// Why this node is not ready to serve as a member; nil if it is.
     var clusterRefusal: ErrorText? {
-        guard let view = store.peers.exchange.view.withLock({ $0 }) else { return nil }
+        guard let view = peers.exchange.view.withLock({ $0 }) else { return nil }
         if let trouble = view.trouble { return ErrorText(trouble) }
         return view.isCaughtUp ? nil : "The node is catching up with its cluster: \(view.waitsFor)"
     }
 
     /// Makes this shard one of a single node, and releases all that waits for other members.
     mutating func stopSharing() {
-        store.peers.isSharing = false
+        store.outbox.isSharing = false
         unsafe state.pointee.desk.set(.cluster, false)
-        store.peers.changes = []
-        store.peers.unsafeChanges = []
-        store.peers.unsafeBytes = 0
-        store.peers.late = [:]
-        store.peers.spliced = [:]
-        store.peers.transfers = []
-        store.peers.syncs = []
-        store.peers.walks = [:]
+        store.outbox.changes = []
+        peers.unsafeChanges = []
+        store.outbox.unsafeBytes = 0
+        store.outbox.late = [:]
+        store.outbox.spliced = [:]
+        peers.transfers = []
+        peers.syncs = []
+        peers.walks = [:]
         giveUpStrongRequests()
-        let gate = store.peers.gate
-        store.peers.gate.barriers = []
-        store.peers.gate.receiptSteps = [:]
-        store.peers.gate.inquirySteps = [:]
+        let gate = peers.gate
+        peers.gate.barriers = []
+        peers.gate.receiptSteps = [:]
+        peers.gate.inquirySteps = [:]
         for step in gate.receiptSteps.values { step(&self, Receipts(count: 0, others: 0)) }
         for step in gate.inquirySteps.values { step(&self, nil) }
-        store.peers.isDiskFull = false
-        store.peers.absences = [:]
+        peers.isDiskFull = false
+        peers.absences = [:]
         setBlock(nil)
         openGate(hasMajority: true)
-        store.peers.gate.isOpen = false
+        peers.gate.isOpen = false
     }
 }

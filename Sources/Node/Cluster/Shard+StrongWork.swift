@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -10,10 +11,10 @@ extension Shard {
     mutating func needsAgreement(
         _ table: TableNumber?, _ wanted: TableConsistency, isRead: Bool
     ) -> Bool {
-        if wanted == .strong { return isInCluster }
+        if wanted == .strong { return store.isInCluster }
         if isRead, wanted == .eventual { return false }
-        guard let table else { return isInCluster && settings.isStrongByDefault }
-        return isStrong(table)
+        guard let table else { return store.isInCluster && store.limits.isStrongByDefault }
+        return store.isStrong(table)
     }
 
     @inline(never)
@@ -41,7 +42,7 @@ extension Shard {
         if let place = mail.pending.place(of: ticket), case .line = mail.pending.recipient(place) {
             let places = unsafe mail.pending.places
             unsafe places[Int(place)].shape.insert(.agreed)
-            if !isStrong(work.table) { hold(line, until: ticket) }
+            if !store.isStrong(work.table) { hold(line, until: ticket) }
         }
         propose(work, ticket: ticket)
     }
@@ -60,7 +61,7 @@ extension Shard {
         let ticket = awaitAnswer(line, shape.union(.agreed))
         hold(line, until: ticket)
         let request = StrongRequest(then: { shard, isAgreed in
-            let table = unsafe name.withUnsafeBytes { unsafe shard.table($0, adding: false) }
+            let table = unsafe name.withUnsafeBytes { unsafe shard.store.table($0, adding: false) }
             guard isAgreed, let table else {
                 let outcome = isAgreed ? .keyNotFound : Self.outcome(of: .noMajority)
                 return shard.sendAnswer(outcome, to: shard.number, ticket: ticket)
@@ -89,14 +90,15 @@ extension Shard {
             growthBytes: work.kind == .put || work.kind == .patch ? kept.byteCount : 0,
             run: { $0.draft(kept, for: asker, ticket: ticket) },
             fail: { $0.answer(kept, Self.outcome(of: $1), to: asker, ticket: ticket) })
-        propose(request, bytes: kept.byteCount, on: unsafe shard(of: work.key, in: work.table))
+        propose(
+            request, bytes: kept.byteCount, on: unsafe store.shard(of: work.key, in: work.table))
     }
 
     private mutating func draft(
         _ kept: KeptWork, for asker: Int, ticket: UInt64
     ) -> StrongRequest.Reply {
         var outcome = carryOut(kept.work)
-        let (owners, replicas) = (store.owners, store.peers.replicas)
+        let (owners, replicas) = (store.owners, peers.replicas)
         let isRead = kept.work.kind == .get || outcome.status == .preconditionFailed
         if outcome.mustWait || (isRead && !mayPropose(bytes: outcome.bodyCount(owners))) {
             outcome = .error(.serviceUnavailable, Outcome.tooMuchHeld)
@@ -157,21 +159,21 @@ extension Shard {
         _ table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
     ) {
         holdHome()
-        store.peers.gate.lastWait += 1
-        let wait = store.peers.gate.lastWait
-        store.peers.gate.inquirySteps[wait] = { shard, count in
+        peers.gate.lastWait += 1
+        let wait = peers.gate.lastWait
+        peers.gate.inquirySteps[wait] = { shard, count in
             let full = Outcome.error(
                 .conflict, "A table's consistency changes only while the table is empty")
             step(&shard, count == 0 ? nil : full)
             shard.releaseHome()
         }
-        store.peers.exchange.send(.findRecords(table, number: wait, asker: number), to: 0)
+        peers.exchange.send(.findRecords(table, number: wait, asker: number), to: 0)
     }
 
     /// Checks whether a table has records. The query passes from shard to shard until one finds
     /// some.
     mutating func findRecords(of table: TableNumber, number wait: UInt64, for asker: Int) {
-        let (count, exchange) = (store.keyspace.count(of: table), store.peers.exchange)
+        let (count, exchange) = (store.keyspace.count(of: table), peers.exchange)
         if count > 0 || number + 1 == exchange.shardCount {
             exchange.send(.inquired(number: wait, count), to: asker)
         } else {

@@ -1,3 +1,4 @@
+import Storage
 import Cluster
 import Journal
 import Keyspace
@@ -35,77 +36,77 @@ extension Shard {
 
     /// Starts to send all long records that were delayed or sent as splices.
     mutating func flushChanges() -> Peers.Flush {
-        if !store.peers.late.isEmpty { transferLate() }
-        if !store.peers.spliced.isEmpty { transferSpliced() }
-        return Peers.Flush(changeCount: store.peers.notedCount, transfer: store.peers.lastTransfer)
+        if !store.outbox.late.isEmpty { transferLate() }
+        if !store.outbox.spliced.isEmpty { transferSpliced() }
+        return Peers.Flush(changeCount: notedChangeCount, transfer: peers.lastTransfer)
     }
 
     mutating func transferLate() {
-        beginTransfer(of: Set(store.peers.late.values), with: .sendWhole)
-        store.peers.late = [:]
-        store.peers.lateDueMs = turn.nowMs + Peers.lateMs
+        beginTransfer(of: Set(store.outbox.late.values), with: .sendWhole)
+        store.outbox.late = [:]
+        store.outbox.lateDueMs = turn.nowMs + ClusterOutbox.lateMs
     }
 
     private mutating func transferSpliced() {
-        let names = Set(store.peers.spliced.values)
-        store.peers.spliced = [:]
-        let bytes = names.reduce(0) { $0 + (lastVersion(of: $1)?.valueCount ?? 0) }
+        let names = Set(store.outbox.spliced.values)
+        store.outbox.spliced = [:]
+        let bytes = names.reduce(0) { $0 + (store.lastVersion(of: $1)?.valueCount ?? 0) }
         guard bytes > Self.unaskedBytesMax, !acceptsNoMoreRequests else {
             return beginTransfer(of: names, with: .sendWhole)
         }
-        let versions = names.compactMap { entry(of: $0, withValue: false) }
-        beginTransfer(of: names, with: .ask(versions, sentCount: store.peers.notedCount))
+        let versions = names.compactMap { store.entry(of: $0, withValue: false) }
+        beginTransfer(of: names, with: .ask(versions, sentCount: notedChangeCount))
     }
 
     private mutating func beginTransfer(of names: Set<RecordName>, with step: Transfer.Step) {
-        store.peers.lastTransfer += 1
+        peers.lastTransfer += 1
         let transfer = Transfer(
-            number: store.peers.lastTransfer, names: names, order: Array(names), step: step)
-        store.peers.transfers.append(transfer)
+            number: peers.lastTransfer, names: names, order: Array(names), step: step)
+        peers.transfers.append(transfer)
     }
 
     mutating func tendTransfers() {
-        var room = store.peers.isBacklogged ? 0 : Peers.sliceBytes
+        var room = store.outbox.isBacklogged ? 0 : Peers.sliceBytes
         if acceptsNoMoreRequests { room = .max }
-        for place in store.peers.transfers.indices {
-            switch store.peers.transfers[place].step {
-            case .ask(let versions, ...store.peers.sentCount): ask(about: versions, at: place)
+        for place in peers.transfers.indices {
+            switch peers.transfers[place].step {
+            case .ask(let versions, ...peers.sentCount): ask(about: versions, at: place)
             case .sendWhole: sendWhole(at: place, room: &room)
             case .ask, .awaitAnswer, .end: break
             }
         }
         sendSafeChanges()
-        let sent = store.peers.sentCount
-        store.peers.transfers.removeAll { if case .end(...sent) = $0.step { true } else { false } }
+        let sent = peers.sentCount
+        peers.transfers.removeAll { if case .end(...sent) = $0.step { true } else { false } }
     }
 
     private mutating func ask(about versions: [Entry], at place: Int) {
-        let number = store.peers.transfers[place].number
-        store.peers.transfers[place].step = .awaitAnswer
+        let number = peers.transfers[place].number
+        peers.transfers[place].step = .awaitAnswer
         inquire(.versions(versions)) { shard, result in
             guard
-                let place = shard.store.peers.transfers.firstIndex(where: { $0.number == number })
+                let place = shard.peers.transfers.firstIndex(where: { $0.number == number })
             else { return }
-            shard.store.peers.transfers[place].step =
+            shard.peers.transfers[place].step =
                 result == nil ? .sendWhole : .end(sentCount: 0)
         }
     }
 
     private mutating func sendWhole(at place: Int, room: inout Int) {
-        while let name = store.peers.transfers[place].order.last {
+        while let name = peers.transfers[place].order.last {
             guard room > 0 else { return }
             room -= Self.lookupBytes
-            store.peers.transfers[place].order.removeLast()
-            guard store.peers.transfers[place].names.contains(name) else { continue }
+            peers.transfers[place].order.removeLast()
+            guard peers.transfers[place].names.contains(name) else { continue }
             // The record is sent in its current state, so later transfers need not send it again.
-            for other in place..<store.peers.transfers.count {
-                store.peers.transfers[other].names.remove(name)
+            for other in place..<peers.transfers.count {
+                peers.transfers[other].names.remove(name)
             }
-            guard let entry = entry(of: name) else { continue }
+            guard let entry = store.entry(of: name) else { continue }
             room -= entry.value.count
-            store.peers.changes.append(entry)
+            store.outbox.changes.append(entry)
         }
-        store.peers.transfers[place].step = .end(sentCount: store.peers.notedCount)
+        peers.transfers[place].step = .end(sentCount: notedChangeCount)
     }
 
     // MARK: Answering
@@ -114,9 +115,9 @@ extension Shard {
     mutating func lacks(_ version: Entry) -> Bool {
         unsafe version.value.withUnsafeBytes { bytes in
             guard let record = unsafe LogRecord(travelled: bytes),
-                let table = unsafe self.table(record.space, record.table)
+                let table = unsafe self.store.table(record.space, record.table)
             else { return true }
-            guard unsafe shard(of: record.key, in: table) == number else { return false }
+            guard unsafe store.shard(of: record.key, in: table) == number else { return false }
             let key = unsafe Key(table, record.key, store.keyspace.hashing)
             guard let stamp = store.keyspace.lastVersion(of: key)?.stamp else { return true }
             // A crash would undo the write of a transaction that still holds the key.

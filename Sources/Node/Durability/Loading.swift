@@ -1,3 +1,4 @@
+import Storage
 import Glibc
 import Identity
 import Journal
@@ -13,27 +14,6 @@ import Options
     var accounts: [Account]
 
     typealias Place = UnsafeMutablePointer<LoadedShard>
-}
-
-/// Why a node can't start from the files in its directory.
-struct LoadFailure: Error, CustomStringConvertible {
-    let description: String
-
-    init(_ text: String) { description = text }
-
-    init(_ failure: JournalFailure, in directory: String) {
-        switch failure {
-        case .damage(let damage): self.init("\(directory)/\(damage)")
-        case .disk(let failure): self.init(failure, in: directory)
-        }
-    }
-
-    init(_ failure: DiskFailure, in directory: String) {
-        let path = failure.path.isEmpty ? directory : "\(directory)/\(failure.path)"
-        self.init(
-            "cannot \(failure.call.rawValue) \(path): \(SystemError.text(of: failure.errno)); "
-                + "check the disk and the permissions of the directory")
-    }
 }
 
 /// Reads the files of earlier runs, and makes a keyspace and a log for each shard.
@@ -470,7 +450,7 @@ struct Loading {
             }
         }
         unsafe forEach(ReservedTable.settings, at: nowMs) { loader, key, value in
-            if unsafe key.elementsEqual(FunctionLibraries.storedName) {
+            if unsafe key.elementsEqual(StoredSetting.functionsName) {
                 loader.libraries = (try? unsafe RDBPayload.readLibraries(value)) ?? []
                 return
             }

@@ -1,3 +1,4 @@
+import Storage
 import Identity
 import Journal
 import Keyspace
@@ -75,17 +76,17 @@ extension Shard {
             snapshots.walk.number = latest
             snapshots.walk.stage = .rotating
         }
-        guard let snapshotter = store.durability.snapshotter, let keeper = unsafe store.keeper
+        guard let snapshotter = store.durability.snapshotter, let journal = unsafe store.journal
         else { return }
         readRows()
         // A failed log gets no new segment. The snapshot then fails in its last stage, as after any
         // other failure.
         if snapshots.walk.stage == .rotating,
-            unsafe keeper.pointee.logFailure != nil || keeper.pointee.rotate()
+            unsafe journal.pointee.logFailure != nil || journal.pointee.rotate()
         {
-            unsafe snapshots.walk.segment = keeper.pointee.openSequence
+            unsafe snapshots.walk.segment = journal.pointee.openSequence
             unsafe snapshotter.begin(
-                number, start: keeper.pointee.writer.appended, segment: snapshots.walk.segment)
+                number, start: journal.pointee.writer.appended, segment: snapshots.walk.segment)
             snapshots.walk.stage = .waiting
         }
         if snapshots.walk.stage == .waiting,
@@ -98,11 +99,11 @@ extension Shard {
             continueEnding(snapshotter)
         }
         if snapshots.walk.stage == .syncing,
-            unsafe keeper.pointee.covers(snapshots.walk.end, from: snapshots.walk.segment)
-                || keeper.pointee.writer.state == .failed
+            unsafe journal.pointee.covers(snapshots.walk.end, from: snapshots.walk.segment)
+                || journal.pointee.writer.state == .failed
         {
             snapshots.walk.stage = .none
-            snapshotter.synced(logFailure: unsafe keeper.pointee.logFailure)
+            snapshotter.synced(logFailure: unsafe journal.pointee.logFailure)
         }
     }
 
@@ -111,30 +112,30 @@ extension Shard {
     private mutating func continueEnding(_ snapshotter: Snapshotter) {
         let stage = unsafe store.durability.signals.pointee.stage.load(ordering: .acquiring)
         if snapshots.walk.stage == .walked, stage == .calming {
-            store.transactions.blocksLongWriters = true
+            transactions.blocksLongWriters = true
             snapshots.walk.stage = .calming
         }
-        if snapshots.walk.stage == .calming, store.transactions.longWriters == 0 {
+        if snapshots.walk.stage == .calming, transactions.longWriters == 0 {
             snapshots.walk.stage = .calm
             snapshotter.calmed()
         }
         if snapshots.walk.stage == .calm,
             unsafe store.durability.signals.pointee.stage.load(ordering: .acquiring) == .settling
         {
-            store.transactions.blocksAllWriters = true
+            transactions.blocksAllWriters = true
             snapshots.walk.stage = .settling
         }
-        if snapshots.walk.stage == .settling, store.transactions.activeWriters == 0 {
+        if snapshots.walk.stage == .settling, transactions.activeWriters == 0 {
             snapshots.walk.stage = .settled
             snapshotter.settled()
         }
         if snapshots.walk.stage == .settled,
             unsafe store.durability.signals.pointee.stage.load(ordering: .acquiring) == .ending,
-            let keeper = unsafe store.keeper
+            let journal = unsafe store.journal
         {
             snapshots.walk.stage = .ended
-            unsafe snapshots.walk.end = keeper.pointee.writer.appended
-            unsafe keeper.pointee.wantSync(
+            unsafe snapshots.walk.end = journal.pointee.writer.appended
+            unsafe journal.pointee.wantSync(
                 upTo: snapshots.walk.end, from: snapshots.walk.segment)
             snapshotter.ended(number, end: snapshots.walk.end)
         }
@@ -149,8 +150,8 @@ extension Shard {
     /// Whether the next turn should begin without sleeping.
     var snapshotContinues: Bool {
         mutating get {
-            if snapshots.walk.stage == .calming { return store.transactions.longWriters == 0 }
-            if snapshots.walk.stage == .settling { return store.transactions.activeWriters == 0 }
+            if snapshots.walk.stage == .calming { return transactions.longWriters == 0 }
+            if snapshots.walk.stage == .settling { return transactions.activeWriters == 0 }
             // After the last record, the scan only waits for the worker to write its rows. The
             // worker wakes the shard when it returns them.
             return snapshots.walk.stage == .walking && snapshots.walk.canContinue
@@ -201,7 +202,7 @@ extension Shard {
         let types = store.contentTypes
         let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         // After a restart, other nodes must learn which keys an unfinished clearing has deleted.
-        let withCleared = isInCluster
+        let withCleared = store.isInCluster
         let isMore = store.keyspace.walk(&cursor, withCleared: withCleared) { record in
             // As `store.learn` does, which cannot be called while the keyspace is borrowed.
             if Int(record.table) >= store.tables.count { store.registry.update(&store.tables) }
@@ -242,8 +243,8 @@ extension Shard {
     /// Counts the growth of the log, and requests a snapshot when it has grown enough since the
     /// last one.
     mutating func noteLogGrowth() {
-        guard let keeper = unsafe store.keeper else { return }
-        let written = unsafe keeper.pointee.writer.bytesWritten
+        guard let journal = unsafe store.journal else { return }
+        let written = unsafe journal.pointee.writer.bytesWritten
         // During a snapshot the growth of other shards' logs matters, too.
         let isWatching = store.isJournalBehind || snapshots.walk.stage != .none
         guard written != snapshots.countedLogBytes || isWatching else { return }
@@ -253,49 +254,15 @@ extension Shard {
         // Keys are spread evenly, so each of the other shards has about as many bytes.
         let recordBytes = unsafe store.keyspace.liveBytes * state.pointee.shardCount
         let dueBytes = store.durability.snapshotDueBytes(recordBytes: recordBytes)
-        if total >= dueBytes { requestSnapshot() }
+        if total >= dueBytes { store.requestSnapshot() }
         store.isJournalBehind =
-            unsafe total >= 2 * dueBytes + UInt64(Self.lateBytesMax)
+            unsafe total >= 2 * dueBytes + UInt64(Store.lateBytesMax)
             && store.durability.signals.pointee.isRunning
-    }
-
-    /// What each user may still log once the log is this far beyond twice its bound.
-    private static var lateBytesMax: Int { 32 << 20 }
-    static var heldBack: StaticString {
-        "TRYAGAIN you write faster than snapshots shorten the log: try again when this one has ended"
-    }
-
-    @inline(never)
-    mutating func countLateWrite(_ command: borrowing Command) {
-        let user = command.principal
-        guard user.rawValue >= Principal.firstNamed, user != .hiddenAdmin else { return }
-        let bytes =
-            unsafe LogRecord.overheadBytesMax + command.key.bytes.count + command.value.bytes.count
-            + command.splice.inserted.count
-        store.durability.snapshotter?.lateBytes.withLock { $0[user, default: 0] += bytes }
-    }
-
-    /// Whether a user's writes are refused until the running snapshot has ended. A transaction that
-    /// `isMidway` may go on for as much as its effort allowed it to log.
-    @inline(__always)
-    mutating func isHeldBack(_ asker: Asker, isMidway: Bool = false) -> Bool {
-        store.isJournalBehind && asker.isOrdinaryUser && hasWrittenTooMuch(asker, isMidway)
-    }
-
-    @inline(never)
-    private mutating func hasWrittenTooMuch(_ asker: Asker, _ isMidway: Bool) -> Bool {
-        let bytes = store.durability.snapshotter?.lateBytes.withLock { $0[asker.principal] }
-        return bytes ?? 0 > Self.lateBytesMax + (isMidway ? 256 * Weighing.effortUsMax : 0)
-    }
-
-    mutating func requestSnapshot() {
-        guard unsafe !store.durability.signals.pointee.isRunning else { return }
-        store.durability.snapshotter?.request(at: turn.nowMs)
     }
 
     private mutating func snapshotByTime() {
         snapshots.nextMs = turn.nowMs + store.durability.snapshotEveryMs
-        if hasSnapshotWork { requestSnapshot() }
+        if hasSnapshotWork { store.requestSnapshot() }
     }
 
     /// Whether the log is large enough for a snapshot to be useful.
@@ -319,7 +286,7 @@ extension Shard {
         for shard in unsafe 0..<state.pointee.shardCount {
             unsafe bytes += state.pointee.figures[shard].tally.keyspaceBytes
         }
-        if bytes <= SnapshotWalk.drainBytesMax { requestSnapshot() }
+        if bytes <= SnapshotWalk.drainBytesMax { store.requestSnapshot() }
     }
 
     // MARK: By hand

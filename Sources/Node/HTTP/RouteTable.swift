@@ -1,3 +1,4 @@
+import Storage
 import Wire
 
 /// The paths of the HTTP API, with the methods and parameters that each accepts.

@@ -1,3 +1,4 @@
+import Storage
 import Glibc
 import Keyspace
 import Machine
@@ -95,7 +96,8 @@ extension Shard {
             }
         let headBytes = MemoryLayout<Message.ReadAnswer>.size
         // The table may have stopped being public since the read was forwarded.
-        if let record = found, rules(of: key.table).read == .open, let size = plainSize(record),
+        if let record = found, store.rules(of: key.table).read == .open,
+            let size = plainSize(record),
             unsafe mail.backlogs[shard].isEmpty,
             let place = unsafe mailbox(to: shard).reserve(headBytes &+ size.total)
         {

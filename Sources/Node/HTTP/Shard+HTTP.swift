@@ -1,3 +1,4 @@
+import Storage
 import Glibc
 import Machine
 import Wire
@@ -42,7 +43,7 @@ extension Shard {
     private mutating func takeHead(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Int {
         let head = unsafe self.http.head
         if unsafe mustWait(line, raw) || awaitsSignature(line, raw) { return 0 }
-        if isInCluster, unsafe awaitsWrite(line, raw) { return 0 }
+        if store.isInCluster, unsafe awaitsWrite(line, raw) { return 0 }
         line.turnRequests &-= 1
         // The head is complete, so its deadline ends. The next head gets its own.
         if line.deadlineMeaning == .head {
@@ -240,7 +241,7 @@ extension Shard {
             "Access-Control-Expose-Headers",
             "ETag, Link, RateLimit-Limit, RateLimit-Remaining, RateLimit-Reset, Retry-After, X-Needletail-Token",
             into: &writer)
-        guard settings.quota != nil else { return }
+        guard store.limits.quota != nil else { return }
         writer.write(
             ", Quota-Keys-Limit, Quota-Keys-Remaining, Quota-Bytes-Limit, Quota-Bytes-Remaining")
     }

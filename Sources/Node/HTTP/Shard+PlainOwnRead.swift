@@ -1,3 +1,4 @@
+import Storage
 import Identity
 import Keyspace
 import Machine
@@ -27,7 +28,7 @@ extension Shard {
     ) -> Int {
         guard line.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS]),
             !acceptsNoMoreRequests, !isLoading, !hasLocks,
-            !(isInCluster && settings.isStrongByDefault)
+            !(store.isInCluster && store.limits.isStrongByDefault)
         else { return 0 }
         let reads = unsafe http.aheadReads
         let asked = unsafe parseOwnReads(line, bytes, count: count)
@@ -38,7 +39,7 @@ extension Shard {
         else { return 0 }
         let user = store.owners.identifier(of: asker.principal.rawValue)
         guard let table = ownTable(of: user) else { return 0 }
-        let access = reading(table, asker)
+        let access = store.reading(table, asker)
 
         var allowed = asked
         var served = 0

@@ -1,3 +1,4 @@
+import Storage
 import Glibc
 import Keyspace
 import Machine
@@ -119,7 +120,7 @@ extension Shard {
         // A key may be locked by a transaction. The general path waits for the lock.
         guard !hasLocks else { return 0 }
         let table = http.plainTable.number
-        if isInCluster, isStrong(table) { return 0 }
+        if store.isInCluster, store.isStrong(table) { return 0 }
         let isPublic = store.tables[table].rules.read == .open
         let requestsMax = line.turnRequests
         var shown = ShownOwner()
@@ -157,7 +158,7 @@ extension Shard {
                     // `fetchAhead` has already prefetched the first request of the turn.
                     if asked > 1 { store.keyspace.prepare(hash) }
                 } else {
-                    let target = unsafe shard(of: name, in: table)
+                    let target = unsafe store.shard(of: name, in: table)
                     unsafe read.pointee.shard = target
                     if target == number { store.keyspace.prepare(hash) }
                 }
@@ -242,7 +243,7 @@ extension Shard {
             let asker = http.callers.asker(
                 section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)
         else { return false }
-        let access = reading(http.plainTable.number, asker)
+        let access = store.reading(http.plainTable.number, asker)
         guard unsafe access.covers(key, of: owner) else { return false }
         if !access.reach.contains(.onlyNamed) {
             shown = ShownOwner(section: section, owner: owner.rawValue)

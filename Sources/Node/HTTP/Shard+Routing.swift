@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Synchronization
@@ -127,11 +128,11 @@ extension Shard {
             return replyError(line, shape, .serviceUnavailable, ErrorText(trouble.sentence))
         }
         // Reads still work at the memory limit, so the node stays in service.
-        let isFull = unsafe state.pointee.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
+        let isFull = unsafe store.shared.pointee.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
         let body: StaticString =
             !isFull
             ? "{\"status\":\"ready\"}"
-            : settings.evicts
+            : store.limits.evicts
                 ? "{\"status\":\"ready\",\"memory\":\"at --max-memory: records not used for long are evicted\"}"
                 : "{\"status\":\"ready\",\"memory\":\"at --max-memory: writes are refused\"}"
         unsafe replyJSON(

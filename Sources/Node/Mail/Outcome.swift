@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Wire
 
@@ -146,5 +147,36 @@ import Wire
         let text = unsafe UnsafeMutableRawBufferPointer(
             mutating: UnsafeRawBufferPointer(writer.written))
         unsafe text[text.count - 2] += UInt8(replicas)
+    }
+}
+
+extension CommitPoint {
+    func mustDelay(_ outcome: Outcome) -> Bool {
+        (waitsForDisk || outcome.needsSync) && outcome.position > synced
+    }
+}
+
+extension Store {
+    /// The error for a write whose table could not be created.
+    @inline(never)
+    mutating func tableRefusal(_ name: UnsafeRawBufferPointer, _ asker: Asker) -> Outcome {
+        guard unsafe mayWrite(inNew: name, asker) else {
+            return .error(.forbidden, Store.mayNotWrite(registry.inherited, asker))
+        }
+        return .error(
+            .insufficientStorage,
+            "You have created your share of tables: put more keys into fewer tables, or ask the admin to create this one"
+        )
+    }
+
+    /// The reply to a write for which the log has no room.
+    var logRefusal: Outcome {
+        mutating get {
+            guard let journal = unsafe journal else {
+                return .error(.serviceUnavailable, "The node is still loading")
+            }
+            let trouble = unsafe journal.pointee.trouble ?? .full
+            return .error(.serviceUnavailable, trouble.sentence)
+        }
     }
 }

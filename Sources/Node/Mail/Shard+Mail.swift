@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Cluster
 import Glibc
@@ -60,14 +61,14 @@ extension Shard {
     /// runs such writes). The connection's later requests wait behind it.
     @inline(never)
     mutating func waitForHome(_ work: TableWork, _ line: Line, ticket: UInt64) {
-        let target = unsafe shard(of: work.key, in: work.table)
+        let target = unsafe store.shard(of: work.key, in: work.table)
         let message = UnsafeMutableRawBufferPointer.allocate(
             byteCount: messageBytes(work), alignment: 8)
         unsafe write(work, ticket: ticket, to: message.baseAddress.unsafelyUnwrapped)
         clientMemory.hold(message.count)
         awaitHome(line)
         atHome { shard, refusal in
-            unsafe shard.clientMemory.release(message.count)
+            shard.clientMemory.release(message.count)
             guard let refusal else { return unsafe shard.release(message, to: target) }
             unsafe shard.refuseWork(
                 UnsafeRawBufferPointer(message), from: shard.number, because: refusal.sentence)

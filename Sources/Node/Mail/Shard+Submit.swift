@@ -1,3 +1,4 @@
+import Storage
 import Cluster
 import Keyspace
 import Wire
@@ -13,15 +14,6 @@ enum Submitted {
 }
 
 extension Shard {
-    /// The shard that has a key.
-    mutating func shard(of key: UnsafeRawBufferPointer, in table: TableNumber) -> Int {
-        guard unsafe state.pointee.shardCount > 1 else { return number }
-        // No record has a key this long, and hashing megabytes would stall the shard.
-        guard key.count <= Key.bytesMax else { return 0 }
-        let slot = unsafe Slot.of(key, offset: store.tables[table].slotOffset)
-        return unsafe Slot.shard(ofGroup: Slot.group(slot), shards: state.pointee.shardCount)
-    }
-
     /// Carries out work on one key, wherever the key lives. HTTP and WebSocket use it; commands of RESP
     /// have `carryOutAnywhere`, and plain reads a short way of their own (`askRead`).
     ///
@@ -33,7 +25,7 @@ extension Shard {
         _ work: TableWork, from line: Line? = nil,
         ticket: (inout Shard) -> UInt64
     ) -> Submitted {
-        if let line, isInCluster {
+        if let line, store.isInCluster {
             if work.kind != .get, let refusal = writeRefusal { return .done(refusal) }
             if needsAgreement(work) {
                 guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else {
@@ -51,7 +43,7 @@ extension Shard {
                 return .pending
             }
         }
-        let target = unsafe shard(of: work.key, in: work.table)
+        let target = unsafe store.shard(of: work.key, in: work.table)
         guard target == number else {
             guard hasRoom(for: work, at: target) else { return .busy }
             _ = post(work, to: target, ticket: ticket(&self))

@@ -6,10 +6,6 @@ struct Figures {
     let shown: ShardFigures
     /// Requests whose duration has been counted.
     var timedRequests: UInt64 = 0
-    /// Whether the keyspace figures are up to date, and the log position at which they were
-    /// measured.
-    var isMeasured = false
-    var measuredPosition: CommitPosition = 0
 
     init(shown: ShardFigures) { self.shown = shown }
 }

@@ -1,3 +1,5 @@
+import Storage
+
 /// A snapshot in the text format of Prometheus 0.0.4 or of OpenMetrics 1.0.
 ///
 /// The two differ little: OpenMetrics omits `_total` from the name of a counter's family, and adds

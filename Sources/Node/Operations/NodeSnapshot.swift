@@ -1,3 +1,5 @@
+import Storage
+
 /// The figures of all shards at about the same moment. No shard is stopped to read them.
 struct NodeSnapshot {
     var facts: NodeFacts

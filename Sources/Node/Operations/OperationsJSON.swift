@@ -1,3 +1,5 @@
+import Storage
+
 /// The JSON replies for operators and programs: `/metrics`, `/stats`, `/membership`.
 struct OperationsJSON {
     let snapshot: NodeSnapshot

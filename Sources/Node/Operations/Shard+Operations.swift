@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -91,10 +92,10 @@ extension Shard {
             clientBytesMax: clientMemory.bytesMax,
             connectionsMax: settings.connectionsMax,
             logBytes: store.durability.signals.pointee.logBytes.load(ordering: .relaxed),
-            memoryBytesMax: settings.memoryBytesMax,
+            memoryBytesMax: store.limits.memoryBytesMax,
             snapshots: store.durability.snapshotter?.figures ?? Snapshotter.Figures(),
             turns: turns, requests: requests, slices: slices,
-            cluster: store.peers.exchange.view.withLock { $0 }, pushes: pushes)
+            cluster: peers.exchange.view.withLock { $0 }, pushes: pushes)
     }
 
     // MARK: Counting
@@ -113,8 +114,18 @@ extension Shard {
         figures.tally.serviceNs &+= ns &* requests
         figures.tally.connectionsOpen = UInt64(truncatingIfNeeded: transport.openCount)
         figures.tally.blocksInUse = UInt64(truncatingIfNeeded: transport.pool.used)
-        figures.shown.publish(&figures.tally)
+        publishTally()
         figures.shown.countTurn(ns: ns, requests: requests)
+    }
+
+    private mutating func publishTally() {
+        figures.tally.keyspaceHits = store.counts.hits
+        figures.tally.keyspaceMisses = store.counts.misses
+        figures.tally.expired = store.counts.expired
+        figures.tally.evicted = store.counts.evicted
+        figures.tally.refusedForMemory = store.counts.refusedForMemory
+        figures.tally.memoryLimitReached = store.counts.memoryLimitReached
+        figures.shown.publish(&figures.tally)
     }
 
     /// Counts the time that a turn has spent on a snapshot or a dump.
@@ -132,9 +143,9 @@ extension Shard {
         for table in 0..<ReservedTable.count { own += store.keyspace.count(of: table) }
         figures.tally.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
         figures.tally.keyspaceBytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
-        noteMemoryRoom()
+        store.noteMemoryRoom()
         figures.tally.changes = store.keyspace.position
         figures.tally.tombstones = UInt64(truncatingIfNeeded: store.keyspace.tombstoneEntries)
-        figures.shown.publish(&figures.tally)
+        publishTally()
     }
 }

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -172,8 +173,8 @@ extension Shard {
         if !head.context.isHolding {
             let claim = claim(head.facts, words, head.context)
             if !claim.isEmpty {
-                hold = nextTransaction()
-                store.locks.hold(claim, for: hold)
+                hold = store.nextTransaction()
+                transactions.locks.hold(claim, for: hold)
             }
         }
         let place = UnsafeMutablePointer<LongCommand>.allocate(capacity: 1)
@@ -250,7 +251,7 @@ extension Shard {
             let running = unsafe state.pointee.runningLongCount
             // A snapshot waits for transactions, while commands that wait for it may fill all slots.
             let isAwaited =
-                unsafe store.transactions.blocksLongWriters
+                unsafe transactions.blocksLongWriters
                 && state.pointee.longCommands[place].pointee.head.context.isHolding
             if !isAwaited, running >= Self.concurrentMax + Self.extraSlotsMax { continue }
             if !isAwaited, (0..<running).contains(where: { user($0) == user(place) }) { continue }
@@ -269,7 +270,7 @@ extension Shard {
         if unsafe long.pointee.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
             let record = unsafe hashWithExpired(
                 words[Int(head.facts.firstKey)], head.context.table),
-            expireFields(of: record) == .more
+            store.expireFields(of: record) == .more
         {
             return false
         }
@@ -282,18 +283,17 @@ extension Shard {
             unsafe long.pointee.work = givesUp ? .refused(Self.overtaken) : .members(MembersWalk())
         }
         if unsafe long.pointee.mustBeginWriting, unsafe long.pointee.isReadyToWrite {
-            if isHeldBack(head.context.asker) {
-                unsafe long.pointee.work = .refused(Self.heldBack)
+            if store.isHeldBack(head.context.asker) {
+                unsafe long.pointee.work = .refused(Store.heldBack)
             } else {
                 // The write may have to wait for a snapshot to end.
                 guard beginWriting(unsafe long.pointee.hold) else { return false }
                 unsafe long.pointee.isWriting = true
             }
         }
-        let revealedBefore = unsafe state.pointee.revealedWrite
-        unsafe state.pointee.revealedWrite = 0
-        unsafe state.pointee.sendsOwnEvents = true
-        unsafe state.pointee.writer = head.context.client
+        let revealedBefore = store.revealedWrite
+        store.revealedWrite = 0
+        store.commandClient = head.context.client
         let mark = store.logMark
         store.logMark = LogMark(
             transaction: unsafe long.pointee.isWriting
@@ -348,7 +348,7 @@ extension Shard {
         }
         unsafe long.pointee.out.countMax = 0
         if unsafe long.pointee.out.isFull { isDone = true }
-        noteUncommitted(store.logMark)
+        store.noteUncommitted(store.logMark)
         unsafe long.pointee.last = max(long.pointee.last, store.logMark.last)
         if isDone {
             if !isCounted { countCommand(head.facts) }
@@ -364,14 +364,14 @@ extension Shard {
             if head.ticket != 0 {
                 unsafe postReply(
                     long.pointee.out.written, Self.parts(long.pointee.out),
-                    telling: state.pointee.revealedWrite, last: last,
+                    telling: store.revealedWrite, last: last,
                     to: long.pointee.asker, ticket: head.ticket)
             }
         }
         store.logMark = mark
-        unsafe state.pointee.sendsOwnEvents = false
-        unsafe state.pointee.writer = 0
-        unsafe state.pointee.revealedWrite = revealedBefore
+        store.commandClient = Store.noCommand
+        announceChanges()
+        store.revealedWrite = revealedBefore
         return isDone
     }
 

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -130,7 +131,7 @@ extension Shard {
                 replyWeight(head, words, to: shard)
                 return freeWords(head)
             }
-            if !store.transactions.unlockedKeys.isEmpty { restrictToLocked(&head, words) }
+            if !transactions.unlockedKeys.isEmpty { restrictToLocked(&head, words) }
         } else if hasLocks, mustWait(head.facts, words, head.context) {
             guard head.facts.hasOneKey || mayLock(head.facts, words, head.context) else {
                 return refuseToWait(head, from: shard, Self.noPermission)
@@ -159,14 +160,14 @@ extension Shard {
         }
         let state = unsafe resp
         let start = unsafe state.pointee.out.count
-        let revealedBefore = unsafe state.pointee.revealedWrite
-        unsafe state.pointee.revealedWrite = 0
+        let revealedBefore = store.revealedWrite
+        store.revealedWrite = 0
         unsafe state.pointee.out.version = head.context.version
         let mark = store.logMark
         store.logMark = LogMark(transaction: head.context.transaction)
         // An earlier step has reserved log space for this one. Release it, so that this step can
         // use it.
-        if head.context.isHolding { releaseLogRoom(for: head.context.transaction) }
+        if head.context.isHolding { store.releaseLogRoom(for: head.context.transaction) }
         unsafe state.pointee.mayWait =
             head.facts.flags.contains(.blocking) && !head.context.isHolding && head.ticket != 0
         unsafe execute(head.facts, words, head.context, into: &state.pointee.out)
@@ -175,20 +176,20 @@ extension Shard {
             unsafe state.pointee.waits = nil
             beginWaiting(head, words, wait, from: shard)
             store.logMark = mark
-            unsafe state.pointee.revealedWrite = revealedBefore
+            store.revealedWrite = revealedBefore
             return freeWords(head)
         }
         let last = store.logMark.last
-        noteUncommitted(store.logMark)
+        store.noteUncommitted(store.logMark)
         store.logMark = mark
         let reply = unsafe UnsafeRawBufferPointer(rebasing: state.pointee.out.written[start...])
         if head.ticket != 0 {
             unsafe postReply(
                 reply, Self.parts(state.pointee.out, from: start),
-                telling: state.pointee.revealedWrite,
+                telling: store.revealedWrite,
                 last: last, to: shard, ticket: head.ticket)
         }
-        unsafe state.pointee.revealedWrite = revealedBefore
+        store.revealedWrite = revealedBefore
         if start == 0 {
             unsafe state.pointee.out.removeAll()
         } else {

@@ -32,19 +32,12 @@ import Wire
     var lastScript: (ScriptText, Int)? = nil
     /// How many commands this shard had executed when their rate was last computed.
     var ratedCommands: UInt64 = 0
-    /// The log position of the last write that the replies in `out` reveal; 0: none.
-    var revealedWrite: CommitPosition = 0
     /// Connections of this shard that have a session, for CLIENT LIST.
     var sessions: [UInt32] = []
     var nextID: UInt64
     var channels: Channels
     /// A buffer to write a subscriber's message in.
     var pushed = RESPWriter(capacity: 1024)
-    /// A RESP command is running. It sends its own keyspace notifications, so the generic ones are
-    /// suppressed.
-    var sendsOwnEvents = false
-    /// The id of the connection whose command is running, for NOLOOP; 0: none.
-    var writer: UInt64 = 0
     /// Writing transactions that wait, without locks, for a snapshot or for their user's long one.
     var waitingWriters: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
     /// Long commands, which run in slices. Those that wait are in the order of their arrival.
@@ -59,9 +52,6 @@ import Wire
     var stalled: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
     /// Connections that wait for the reply to SAVE.
     var saves: [SaveWaiter] = []
-    /// The owner of the record that changed last. Maintained only while keyspace notifications are
-    /// on.
-    var changedOwner = RecordOwner.anonymous
     /// The commands of a MULTI are running.
     var isInTransaction = false
     /// A message to another shard must be sent now, even if the mailbox is full: the command's

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -256,7 +257,7 @@ extension Shard {
     /// Delivers a keyspace notification to those of this shard's subscribers that may read the
     /// record.
     mutating func deliverKeyEvent(_ words: RESPWords, _ context: RESPContext) {
-        let rules = rules(of: context.table)
+        let rules = store.rules(of: context.table)
         let owner = context.asker.principal
         // A client whose credential names topics gets no keyspace notifications, because they cover
         // all keys.

@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -122,7 +123,7 @@ extension Shard {
         }
         text += " flags=\(flags.isEmpty ? "N" : flags)"
         // Client libraries read `db` as a number.
-        let selected = unsafe selectArgument(of: session.pointee.context.table) ?? "0"
+        let selected = unsafe store.selectArgument(of: session.pointee.context.table) ?? "0"
         text += Int(selected) == nil ? " db=-1 table=\(selected)" : " db=\(selected)"
         text += " sub=\(unsafe session.pointee.channels.count)"
         text += " psub=\(unsafe session.pointee.patterns.count)"

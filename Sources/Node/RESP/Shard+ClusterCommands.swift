@@ -1,3 +1,4 @@
+import Storage
 import Cluster
 import Machine
 import Wire
@@ -45,7 +46,7 @@ extension Shard {
             ? unsafe facts.command == .exec && session.pointee.queue?.writes == true
             : Self.readsFirst(facts, words)
         let writes = readsFirst || (!isQueued && facts.flags.contains(.write))
-        if writes, let block = store.peers.gate.block, block.refusesAll {
+        if writes, let block = peers.gate.block, block.refusesAll {
             return unsafe refuseWrite(session, block)
         }
         if let care = unsafe takeStrong(line, session, facts, words) { return care }
@@ -90,7 +91,7 @@ extension Shard {
 
     /// Keeps this node the cluster's home until the transaction ends, if it writes.
     mutating func holdHome(for transaction: UnsafeMutablePointer<RESPTransaction>) {
-        guard isInCluster, unsafe transaction.pointee.writes else { return }
+        guard store.isInCluster, unsafe transaction.pointee.writes else { return }
         unsafe transaction.pointee.holdsHome = true
         holdHome()
     }

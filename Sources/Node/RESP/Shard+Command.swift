@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -105,7 +106,7 @@ extension Shard {
         if facts.hasOneKey {
             let key = unsafe words[Int(facts.firstKey)]
             let table = unsafe session.pointee.context.table
-            let target = unsafe shard(of: key, in: table)
+            let target = unsafe store.shard(of: key, in: table)
             let context = unsafe session.pointee.context
             if target == number, !hasLocks, !isLong(facts, words, context) {
                 let state = unsafe resp
@@ -134,7 +135,7 @@ extension Shard {
         guard isTaken else { return false }
         if unsafe session.pointee.replies != .on, unsafe !state.pointee.confirms {
             unsafe state.pointee.out.removeAll()
-            unsafe state.pointee.revealedWrite = 0
+            store.revealedWrite = 0
         }
         if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
         if unsafe session.pointee.replies == .skipNext { unsafe session.pointee.replies = .skip }
@@ -188,10 +189,10 @@ extension Shard {
         }
         switch facts.command {
         case .mset, .msetnx:
-            guard settings.quota != nil else { return nil }
+            guard store.limits.quota != nil else { return nil }
             // The keys may be on other shards, so each counts as new.
             let bytes = (1..<words.count).reduce(0) { unsafe $0 + words[$1].count }
-            return fitsQuota(keys: words.count / 2, bytes: bytes, context.asker)
+            return store.fitsQuota(keys: words.count / 2, bytes: bytes, context.asker)
                 ? nil : Self.overQuota
         case .publish where unsafe words[1].bytes.equals(Self.topologyChannel):
             // Clients trust this channel: they send their passwords to the members that its
@@ -381,11 +382,11 @@ extension Shard {
             guard words.count > 2,
                 unsafe words[1].isOption("object") || words[1].isOption("digest-value")
             else { return .here }
-            let target = unsafe shard(of: words[2], in: context.table)
+            let target = unsafe store.shard(of: words[2], in: context.table)
             return target == number ? .here : .shard(target)
         case .memory:
             guard words.count > 2, unsafe words[1].isOption("usage") else { return .here }
-            let target = unsafe shard(of: words[2], in: context.table)
+            let target = unsafe store.shard(of: words[2], in: context.table)
             return target == number ? .here : .shard(target)
         case .function where changesLibraries(words):
             let target = librariesShard()
@@ -402,23 +403,23 @@ extension Shard {
             return target == number ? .here : .shard(target)
         case .object:
             guard words.count == 3 else { return .here }
-            let target = unsafe shard(of: words[2], in: context.table)
+            let target = unsafe store.shard(of: words[2], in: context.table)
             return target == number ? .here : .shard(target)
         case .sort, .sortRO: if sortsByOtherKeys(words) { return .many }
         default: break
         }
         var target = -1
         for place in facts.keys(words) {
-            let shard = unsafe shard(of: words[place], in: context.table)
+            let shard = unsafe store.shard(of: words[place], in: context.table)
             if target < 0 { target = shard }
             if shard != target { return .many }
         }
         if facts.command == .copy, let table = copyTarget(words, context) {
-            let shard = unsafe shard(of: words[2], in: table)
+            let shard = unsafe store.shard(of: words[2], in: table)
             if shard != target { return .many }
         }
         if facts.command == .move, let table = moveTarget(words, context) {
-            let shard = unsafe shard(of: words[1], in: table)
+            let shard = unsafe store.shard(of: words[1], in: table)
             if shard != target { return .many }
         }
         return target == number || target < 0 ? .here : .shard(target)

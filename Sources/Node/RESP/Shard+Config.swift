@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Options
@@ -20,7 +21,7 @@ extension Shard {
             ("port", "\(facts.address.split(separator: ":").last ?? "0")"),
             ("databases", "\(RESPDatabases.count)"), ("maxclients", "\(settings.connectionsMax)"),
             ("maxmemory", "\(memoryMax)"),
-            ("proto-max-bulk-len", "\(settings.valueBytesMax)"), ("dir", facts.directory),
+            ("proto-max-bulk-len", "\(store.limits.valueBytesMax)"), ("dir", facts.directory),
             ("dbfilename", dump), ("rdbcompression", "yes"), ("rdbchecksum", "yes"),
             // Dumps are written only on request. The log is always written.
             ("save", ""), ("stop-writes-on-bgsave-error", "no"), ("appendonly", "yes"),
@@ -28,14 +29,14 @@ extension Shard {
             ("notify-keyspace-events", notifiedEvents), ("bind", "\(facts.address)"),
             ("replicaof", ""), ("slaveof", ""), ("requirepass", ""), ("daemonize", "no"),
             ("cluster-enabled", "no"),
-            ("maxmemory-policy", settings.evicts ? "allkeys-lru" : "noeviction"),
+            ("maxmemory-policy", store.limits.evicts ? "allkeys-lru" : "noeviction"),
         ] + tuned + shared
     }
 
     /// The limit that `CONFIG SET maxmemory` has set, or else the node's own.
     private var memoryMax: Int {
         let narrow = unsafe state.pointee.desk.memoryMax.load(ordering: .relaxed)
-        return narrow > 0 ? narrow : settings.memoryBytesMax
+        return narrow > 0 ? narrow : store.limits.memoryBytesMax
     }
 
     mutating func config(_ words: RESPWords, into out: inout RESPWriter) {
@@ -149,7 +150,7 @@ extension Shard {
     /// Bounds what Redis clients may write. The node's own limit, `--max-memory`, stays in force.
     private func setMemoryMax(_ bytes: Int) {
         let desk = unsafe state.pointee.desk
-        let isNarrow = bytes > 0 && bytes < settings.memoryBytesMax
+        let isNarrow = bytes > 0 && bytes < store.limits.memoryBytesMax
         desk.memoryMax.store(isNarrow ? bytes : 0, ordering: .relaxed)
         desk.set(.narrowMemory, isNarrow)
     }

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Journal
 import Keyspace
@@ -73,19 +74,19 @@ extension Shard {
         var reservedBytes = 0
         if queue.writes {
             reservedBytes = unsafe TransactionEnd.bytes(others: self.state.pointee.shardCount - 1)
-            guard reserveLog(reservedBytes) else {
+            guard store.reserveLog(reservedBytes) else {
                 unsafe refuseUnlogged(kind, into: &state.pointee.out)
                 return true
             }
         }
         flushReplies(line)
         guard line.state == .open else {
-            releaseLogRoom(reservedBytes)
+            store.releaseLogRoom(reservedBytes)
             return true
         }
         let ticket = awaitAnswer(line, [])
         line.flags.insert(.servesManyKeys)
-        let id = nextTransaction()
+        let id = store.nextTransaction()
         let place = UnsafeMutablePointer<RESPTransaction>.allocate(capacity: 1)
         unsafe place.initialize(
             to: RESPTransaction(
@@ -115,11 +116,11 @@ extension Shard {
     /// Retries a blocked command. False: the log has no room for the transaction's end record.
     mutating func begin(again parked: ParkedCommand, _ ticket: UInt64) -> Bool {
         let reservedBytes = unsafe TransactionEnd.bytes(others: state.pointee.shardCount - 1)
-        guard reserveLog(reservedBytes) else { return false }
+        guard store.reserveLog(reservedBytes) else { return false }
         let place = UnsafeMutablePointer<RESPTransaction>.allocate(capacity: 1)
         unsafe place.initialize(
             to: RESPTransaction(
-                id: nextTransaction(), kind: .single, ticket: ticket, queue: parked.queue,
+                id: store.nextTransaction(), kind: .single, ticket: ticket, queue: parked.queue,
                 watched: [], heldReplies: HeldBytes(countedIn: clientMemory)))
         unsafe place.pointee.reservedBytes = reservedBytes
         unsafe place.pointee.asker = parked.queue.entries[0].context.asker
@@ -219,7 +220,7 @@ extension Shard {
             }
             return
         }
-        let shard = unsafe shard(of: key, in: table)
+        let shard = unsafe store.shard(of: key, in: table)
         let hash = unsafe store.keyspace.hashing.hash(table, key)
         unsafe transaction.pointee.claims[shard].claim.keys.insert(hash)
     }
@@ -476,8 +477,8 @@ extension Shard {
         guard unsafe transaction.pointee.kind == .exec && transaction.pointee.step == 0,
             unsafe transaction.pointee.division == nil, unsafe !transaction.pointee.claims.isEmpty
         else { return nil }
-        if facts.mayLogMuch, unsafe isHeldBack(transaction.pointee.asker, isMidway: true) {
-            return Self.heldBack
+        if facts.mayLogMuch, unsafe store.isHeldBack(transaction.pointee.asker, isMidway: true) {
+            return Store.heldBack
         }
         guard facts.flags.contains(.readonly),
             unsafe turn.nowMs &- transaction.pointee.heldSinceMs > Self.readingMsMax
@@ -664,7 +665,7 @@ extension Shard {
     mutating func end(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ reply: [UInt8]?
     ) {
-        releaseLogRoom(unsafe transaction.pointee.reservedBytes)
+        store.releaseLogRoom(unsafe transaction.pointee.reservedBytes)
         unsafe endWriter(transaction)
         if unsafe transaction.pointee.holdsHome { releaseHome() }
         let waitsOn = unsafe transaction.pointee.waitsOn

@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -43,8 +44,8 @@ extension Shard {
     ) -> Bool {
         turn.isClockDue = true
         guard context.asker.isOrdinaryUser else { return false }
-        if !context.isHolding, facts.mayLogMuch, isHeldBack(context.asker) {
-            out.error(Self.heldBack)
+        if !context.isHolding, facts.mayLogMuch, store.isHeldBack(context.asker) {
+            out.error(Store.heldBack)
             return true
         }
         guard facts.flags.contains(.costly), !facts.isSliced, !context.isWeighed,

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Glibc
 import Keyspace
@@ -18,26 +19,25 @@ extension Shard {
         }
         let start = out.count
         limitReply(facts, context, &out)
-        unsafe resp.pointee.sendsOwnEvents = true
-        unsafe resp.pointee.writer = context.client
+        store.commandClient = context.client
         if context.step == .whole {
             let startNs = isMeasured(facts) ? Clock.monotonicNs() : 0
             let isTogether = !facts.hasOneKey && mayWriteSeveral(facts, words)
-            if isTogether { beginAtomicWrites() }
+            if isTogether { store.beginAtomicWrites() }
             // `executeWhole` is too large to be inlined, and a call costs 28 instructions.
             switch facts.command {
             case .get: get(words, context, into: &out)
             case .set: set(words, context, into: &out)
             default: executeWhole(facts, words, context, into: &out)
             }
-            if isTogether { endAtomicWrites() }
+            if isTogether { store.endAtomicWrites() }
             if startNs != 0 { noteDuration(facts, words, since: startNs) }
         } else {
             turn.isClockDue = true
             executeStep(facts, words, context, into: &out)
         }
-        unsafe resp.pointee.sendsOwnEvents = false
-        unsafe resp.pointee.writer = 0
+        store.commandClient = Store.noCommand
+        announceChanges()
         out.countMax = 0
         if out.count &- start > ReplyMemory.copiedBytesMax || out.isFull {
             turn.isClockDue = true
@@ -172,16 +172,16 @@ extension Shard {
             let record = unsafe store.keyspace.get(
                 Key(context.table, key, store.keyspace.hashing), at: turn.wallMs)
         else {
-            figures.tally.keyspaceMisses &+= 1
-            if unsafe reading(context.table, context.asker).admits(key) { return .missing }
+            store.counts.misses &+= 1
+            if unsafe store.reading(context.table, context.asker).admits(key) { return .missing }
             out.error(Self.noPermission)
             return .refused
         }
-        if !shows(record, to: context.asker) {
+        if !store.shows(record, to: context.asker) {
             out.error(Self.noPermission)
             return .refused
         }
-        figures.tally.keyspaceHits &+= 1
+        store.counts.hits &+= 1
         noteRead(record)
         return .record(record)
     }
@@ -190,7 +190,7 @@ extension Shard {
     @inline(__always)
     mutating func mayReadTable(_ context: RESPContext, into out: inout RESPWriter) -> Bool {
         let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        if unsafe reading(context.table, context.asker).admits(prefix: all) { return true }
+        if unsafe store.reading(context.table, context.asker).admits(prefix: all) { return true }
         out.error(Self.noPermission)
         return false
     }
@@ -199,7 +199,7 @@ extension Shard {
     @inline(__always)
     mutating func noteRead(_ record: Record) {
         if store.commitPoint.waitsForDisk, record.stamp > store.commitPoint.syncedStamp {
-            unsafe resp.pointee.revealedWrite = store.keyspace.position
+            store.revealedWrite = store.keyspace.position
         }
     }
 
@@ -243,11 +243,11 @@ extension Shard {
         _ command: borrowing Command, _ context: RESPContext, _ event: KeyEvent?,
         into out: inout RESPWriter
     ) -> Bool {
-        let reply = change(command)
+        let reply = store.change(command)
         switch reply.status {
         case .created, .updated, .deleted:
-            unsafe resp.pointee.revealedWrite = reply.position
-            if notifies, let event { unsafe notify(event, command.key.bytes, context) }
+            store.revealedWrite = reply.position
+            if let event { unsafe store.note(event, command.key.bytes, in: context.table) }
             return true
         case .found, .missing, .conditionFailed: return true
         default:
@@ -262,7 +262,7 @@ extension Shard {
         case .notOwner: out.error(Self.noPermission)
         case .outOfMemory:
             out.error("OOM command not allowed when used memory > 'maxmemory'.")
-        case .tooLarge where isInCluster, .grownTooLarge where isInCluster:
+        case .tooLarge where store.isInCluster, .grownTooLarge where store.isInCluster:
             out.error(
                 "ERR a key is 1 to 1024 bytes, and a value in a cluster at most 14 MiB (a list: 7)")
         case .overQuota: out.error(Self.overQuota)
@@ -281,7 +281,7 @@ extension Shard {
         _ kind: Command.Kind, _ key: UnsafeRawBufferPointer, _ context: RESPContext,
         value: Value = .none, expiry: Expiry = .never, condition: Condition = .none
     ) -> Command {
-        let reach = unsafe writing(context.table, context.asker).reach(at: key)
+        let reach = unsafe store.writing(context.table, context.asker).reach(at: key)
         return unsafe Command(
             kind, Key(context.table, key, store.keyspace.hashing), by: context.asker.author,
             reach: reach, value: value, expiry: expiry, condition: condition)

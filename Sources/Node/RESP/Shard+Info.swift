@@ -1,3 +1,4 @@
+import Storage
 import Glibc
 import Keyspace
 import Machine
@@ -60,7 +61,7 @@ extension Shard {
                 ),
                 (
                     "tracking_clients",
-                    "\(unsafe state.pointee.trackers.load(ordering: .relaxed))"
+                    "\(unsafe store.shared.pointee.trackers.load(ordering: .relaxed))"
                 ),
             ]
         case "memory": memoryFigures()
@@ -106,7 +107,7 @@ extension Shard {
         let used = totals().keyspaceBytes
         let resident = ProcessFacts.residentBytes
         let machine = Memory.available() ?? 0
-        let most = settings.memoryBytesMax
+        let most = store.limits.memoryBytesMax
         return [
             ("used_memory", "\(used)"), ("used_memory_human", ByteText.human(Int(used))),
             ("used_memory_rss", "\(resident)"),
@@ -114,7 +115,7 @@ extension Shard {
             ("total_system_memory", "\(machine)"),
             ("total_system_memory_human", ByteText.human(machine)),
             ("maxmemory", "\(most)"), ("maxmemory_human", ByteText.human(most)),
-            ("maxmemory_policy", settings.evicts ? "allkeys-lru" : "noeviction"),
+            ("maxmemory_policy", store.limits.evicts ? "allkeys-lru" : "noeviction"),
         ]
     }
 

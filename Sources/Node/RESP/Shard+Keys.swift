@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -14,12 +15,12 @@ extension Shard {
         }
         var deleted = 0
         for place in 1..<words.count {
-            let reply = unsafe change(command(.delete, words[place], context))
+            let reply = unsafe store.change(command(.delete, words[place], context))
             switch reply.status {
             case .deleted:
                 deleted += 1
-                unsafe resp.pointee.revealedWrite = reply.position
-                if notifies { unsafe notify(.del, words[place], context) }
+                store.revealedWrite = reply.position
+                unsafe store.note(.del, words[place], in: context.table)
             case .missing: break
             default: return writeFailure(reply.status, into: &out)
             }
@@ -159,7 +160,7 @@ extension Shard {
             // both keys.
             guard
                 copiesInSteps(walk, record)
-                    || hasLogRoom(changes: 2, valueBytes: record.valueCount)
+                    || store.hasLogRoom(changes: 2, valueBytes: record.valueCount)
             else {
                 writeFailure(.unwritable, into: &out)
                 return true
@@ -172,7 +173,7 @@ extension Shard {
         }
         if walk.isChanging {
             unsafe deleteAfterParts(source, context)
-            if notifies { unsafe notify(.renameFrom, source, context) }
+            unsafe store.note(.renameFrom, source, in: context.table)
         } else {
             let deletion = unsafe command(.delete, source, context)
             guard write(deletion, context, .renameFrom, into: &out) else { return true }
@@ -207,8 +208,8 @@ extension Shard {
         guard
             let record = unsafe store.keyspace.get(
                 Key(context.table, key, store.keyspace.hashing), at: turn.wallMs)
-        else { return unsafe writing(context.table, context.asker).admits(key) }
-        return writing(context.table, context.asker).covers(record)
+        else { return unsafe store.writing(context.table, context.asker).admits(key) }
+        return store.writing(context.table, context.asker).covers(record)
     }
 
     /// Ends a copy whose source is missing or may not be read, and deletes the parts written so
@@ -223,7 +224,7 @@ extension Shard {
         if walk.isChanging { unsafe deleteAfterParts(target, context) }
         if case .refused = found { return false }
         let hasExpired = walk.sourceExpiresAt != 0 && walk.sourceExpiresAt <= turn.wallMs
-        guard walk.isChanging, settings.evicts, !hasExpired else { return true }
+        guard walk.isChanging, store.limits.evicts, !hasExpired else { return true }
         writeFailure(.outOfMemory, into: &out)
         return false
     }
@@ -320,7 +321,7 @@ extension Shard {
                 replaces = true
             } else if unsafe option.isOption("db"), place + 1 < words.count {
                 guard let number = unsafe integer(words[place + 1], into: &out) else { return nil }
-                guard let table = databaseTable(number, beside: context.table) else {
+                guard let table = store.databaseTable(number, beside: context.table) else {
                     out.error("ERR DB index is out of range")
                     return nil
                 }
@@ -344,7 +345,7 @@ extension Shard {
             return out.integer(0)
         }
         guard unsafe mayOverwrite(key, context) else { return out.error(Self.noPermission) }
-        guard hasLogRoom(changes: 2, valueBytes: record.valueCount) else {
+        guard store.hasLogRoom(changes: 2, valueBytes: record.valueCount) else {
             return writeFailure(.unwritable, into: &out)
         }
         var walk = MembersWalk()
@@ -360,7 +361,7 @@ extension Shard {
     ) -> RESPContext? {
         guard let number = unsafe integer(words[2], into: &out) else { return nil }
         // Each tenant has its own databases.
-        guard let table = databaseTable(number, beside: context.table) else {
+        guard let table = store.databaseTable(number, beside: context.table) else {
             out.error("ERR DB index is out of range")
             return nil
         }
@@ -374,7 +375,9 @@ extension Shard {
     }
 
     mutating func moveTarget(_ words: RESPWords, _ context: RESPContext) -> TableNumber? {
-        unsafe RESPNumber.integer(words[2]).flatMap { databaseTable($0, beside: context.table) }
+        unsafe RESPNumber.integer(words[2]).flatMap {
+            store.databaseTable($0, beside: context.table)
+        }
     }
 
     /// The table that `COPY … DB n` copies to; nil without a valid DB option.
@@ -384,7 +387,7 @@ extension Shard {
         for place in 3..<max(3, words.count - 1) where unsafe words[place].isOption("db") {
             guard let number = unsafe RESPNumber.integer(words[place + 1]) else { return nil }
             // Creates the table if needed: the shard of a key depends on its table.
-            table = databaseTable(number, beside: context.table)
+            table = store.databaseTable(number, beside: context.table)
         }
         return table
     }
@@ -479,7 +482,7 @@ extension Shard {
         // Checked once. If the table is closed to the client meanwhile, `access` hides the
         // remaining keys.
         guard !walk.last.isEmpty || mayReadTable(context, into: &out) else { return true }
-        let access = reading(context.table, context.asker)
+        let access = store.reading(context.table, context.asker)
         let pattern = unsafe words[1]
         let now = turn.wallMs
         // The number of keys is known only at the end, so the head of the array is inserted last.
@@ -512,7 +515,7 @@ extension Shard {
 
     mutating func randomKey(_ context: RESPContext, into out: inout RESPWriter) {
         guard mayReadTable(context, into: &out) else { return }
-        let access = reading(context.table, context.asker)
+        let access = store.reading(context.table, context.asker)
         var generator = SystemRandomNumberGenerator()
         for _ in 0..<Self.randomTries {
             guard let record = store.keyspace.pick(from: context.table, generator.next()) else {
@@ -565,7 +568,7 @@ extension Shard {
             place += 2
         }
         guard mayReadTable(context, into: &out) else { return }
-        let access = reading(context.table, context.asker)
+        let access = store.reading(context.table, context.asker)
         let shards = unsafe state.pointee.shardCount
         let now = turn.wallMs
         let table = context.table
@@ -619,11 +622,11 @@ extension Shard {
             return out.error(Self.syntaxError)
         }
         if facts.command == .flushdb {
-            clear(context.table)
+            store.clear(context.table)
         } else {
-            noteFlush(of: nil)
+            store.noteFlush(of: nil)
             for database in 0..<Int64(RESPDatabases.count) {
-                if let table = store.tables.number(ofDatabase: database) { clear(table) }
+                if let table = store.tables.number(ofDatabase: database) { store.clear(table) }
             }
         }
         out.ok()

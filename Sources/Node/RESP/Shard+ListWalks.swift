@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -230,8 +231,8 @@ extension Shard {
     /// Whether LTRIM cuts off each end, instead of copying and logging the elements that stay.
     /// The second cut must not fail, so the memory and the log need room for both.
     private mutating func cutsBothEnds(of list: ListForm, keeping bytes: Int) -> Bool {
-        bytes > 64 << 10 && !isDrafting && store.keyspace.freeBytes > 2 * list.used
-            && hasLogRoom(changes: 4, valueBytes: 0)
+        bytes > 64 << 10 && !store.isDrafting && store.keyspace.freeBytes > 2 * list.used
+            && store.hasLogRoom(changes: 4, valueBytes: 0)
     }
 
     /// Makes both cuts of LTRIM in one transaction.
@@ -240,14 +241,14 @@ extension Shard {
         _ second: ListSplice, into out: inout RESPWriter
     ) -> Bool {
         let isAlone = store.logMark.transaction == 0
-        if isAlone { beginAtomicWrites() }
+        if isAlone { store.beginAtomicWrites() }
         var command = unsafe command(.splice, key, context)
         command.splice = first
         var isDone = write(command, context, nil, into: &out)
         if isDone { isDone = unsafe splice(key, context, second, .ltrim, into: &out) }
-        if isAlone { endAtomicWrites() }
+        if isAlone { store.endAtomicWrites() }
         // A write to a strong table is durable only once the end record is synced.
-        if isAlone, store.commitPoint.waitsForDisk { syncBeforeRevealing() }
+        if isAlone, store.commitPoint.waitsForDisk { store.syncBeforeRevealing() }
         return isDone
     }
 

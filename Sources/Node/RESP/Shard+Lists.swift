@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -71,7 +72,7 @@ extension Shard {
         var command = unsafe command(.splice, key, context)
         command.splice = splice
         guard write(command, context, event, into: &out) else { return false }
-        if isLast, notifies { unsafe notify(.del, key, context) }
+        if isLast { unsafe store.note(.del, key, in: context.table) }
         return true
     }
 
@@ -152,7 +153,7 @@ extension Shard {
         else { return out.error(Self.noPermission) }
         let place = fromFront ? 0 : source.place(before: source.used)
         let (bytes, next) = unsafe source.element(at: place)
-        guard hasLogRoom(changes: 2, valueBytes: bytes.count * 2) else {
+        guard store.hasLogRoom(changes: 2, valueBytes: bytes.count * 2) else {
             return writeFailure(.unwritable, into: &out)
         }
         let element = unsafe encoded(bytes)

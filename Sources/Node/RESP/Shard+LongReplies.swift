@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -172,7 +173,7 @@ extension Shard {
     mutating func ensureRoomToCopy(_ bytes: Int, into out: inout RESPWriter, from start: Int)
         -> Bool
     {
-        guard bytes > settings.valueBytesMax + ReplyMemory.copiedBytesMax else { return true }
+        guard bytes > store.limits.valueBytesMax + ReplyMemory.copiedBytesMax else { return true }
         replyMemory.dropUnusedTexts(for: bytes)
         if clientMemory.hasRoom(bytes) { return true }
         replyMemory.callForRoom()
@@ -184,7 +185,7 @@ extension Shard {
     mutating func ensureRoomToCopy(
         _ ranks: Range<Int>, of members: Members, into out: inout RESPWriter
     ) -> Bool {
-        guard ranks.count > 1, members.bytes > settings.valueBytesMax else { return true }
+        guard ranks.count > 1, members.bytes > store.limits.valueBytesMax else { return true }
         var bytes = 0
         members.each(ranks) { bytes += unsafe $0.name.count }
         return ensureRoomToCopy(bytes, into: &out, from: out.count)
@@ -197,7 +198,7 @@ extension Shard {
         _ facts: CommandFacts, _ context: RESPContext, _ out: inout RESPWriter
     ) {
         if facts.takesOut { return }
-        out.countMax = context.asker.isOrdinaryUser ? settings.replyBytesMax : .max
+        out.countMax = context.asker.isOrdinaryUser ? store.limits.replyBytesMax : .max
     }
 
     /// Moves a long reply to counted client memory. An error replaces a reply that has no room.

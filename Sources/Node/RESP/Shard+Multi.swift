@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -120,7 +121,7 @@ extension Shard {
         }
         var isLocal = !hasLocks
         for place in 1..<words.count where unsafe words[place].count <= Key.bytesMax {
-            if unsafe shard(of: words[place], in: context.table) != number { isLocal = false }
+            if unsafe store.shard(of: words[place], in: context.table) != number { isLocal = false }
         }
         guard isLocal else {
             let facts = unsafe state.pointee.lookup.find(words[0])
@@ -166,7 +167,7 @@ extension Shard {
     mutating func stamp(
         _ key: UnsafeRawBufferPointer, _ table: TableNumber, for asker: Asker
     ) -> UInt64? {
-        let access = reading(table, asker)
+        let access = store.reading(table, asker)
         guard unsafe access.admits(key) else { return nil }
         guard
             let trace = unsafe store.keyspace.trace(
@@ -180,7 +181,7 @@ extension Shard {
     /// Whether the target of a write exists. A key that the client may not write counts as absent,
     /// so that the write is refused alike in both cases.
     mutating func isThere(_ key: UnsafeRawBufferPointer, _ context: RESPContext) -> Bool {
-        guard unsafe writing(context.table, context.asker).admits(key) else { return false }
+        guard unsafe store.writing(context.table, context.asker).admits(key) else { return false }
         let key = unsafe Key(context.table, key, store.keyspace.hashing)
         return store.keyspace.get(key, at: turn.wallMs) != nil
     }
@@ -242,7 +243,7 @@ extension Shard {
         unsafe state.pointee.isInTransaction = true
         defer { unsafe state.pointee.isInTransaction = false }
         let writes = queue.writes
-        if writes { beginAtomicWrites() }
+        if writes { store.beginAtomicWrites() }
         for number in queue.entries.indices {
             let facts = queue.entries[number].facts
             queue.withWords(number) { words in
@@ -257,7 +258,7 @@ extension Shard {
                 }
             }
         }
-        if writes { endAtomicWrites() }
+        if writes { store.endAtomicWrites() }
         unsafe state.pointee.isInTransaction = false
         serveWaiting()
         return true
@@ -280,11 +281,11 @@ extension Shard {
                 unsafe claim.keys.insert(store.keyspace.hashing.hash(one.table, $0))
             }
         }
-        return claim.isEmpty || !store.locks.blocks(claim)
+        return claim.isEmpty || !transactions.locks.blocks(claim)
     }
 
     mutating func shard(of watched: WatchedKey) -> Int {
-        unsafe watched.key.withUnsafeBytes { unsafe self.shard(of: $0, in: watched.table) }
+        unsafe watched.key.withUnsafeBytes { unsafe self.store.shard(of: $0, in: watched.table) }
     }
 
     /// Sets the context of each queued command. A SELECT in the queue applies to the commands after

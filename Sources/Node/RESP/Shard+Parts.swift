@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -90,7 +91,7 @@ extension Shard {
     ) {
         var parts: [RESPTransaction.Part] = []
         for place in facts.keys(words) {
-            let shard = unsafe shard(of: words[place], in: context.table)
+            let shard = unsafe store.shard(of: words[place], in: context.table)
             var part = parts.firstIndex { $0.shard == shard }
             if part == nil {
                 part = parts.count
@@ -393,7 +394,7 @@ extension Shard {
         }
         switch unsafe transaction.pointee.step {
         case 0:
-            let shard = unsafe shard(of: words[1], in: context.table)
+            let shard = unsafe store.shard(of: words[1], in: context.table)
             unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
             unsafe transaction.pointee.step = 1
             var stepContext = context
@@ -411,7 +412,7 @@ extension Shard {
                 return unsafe answered(transaction, number, Array(missing.utf8))
             }
             let shard = unsafe target.withUnsafeBytes {
-                unsafe self.shard(of: $0, in: copying.table)
+                unsafe self.store.shard(of: $0, in: copying.table)
             }
             unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
             unsafe transaction.pointee.step = 2
@@ -428,7 +429,7 @@ extension Shard {
                 return unsafe answered(transaction, number, reply)
             }
             guard let del = unsafe Self.facts(.del, resp) else { return true }
-            let shard = unsafe shard(of: words[1], in: context.table)
+            let shard = unsafe store.shard(of: words[1], in: context.table)
             unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
             unsafe transaction.pointee.step = 3
             unsafe sendPart(transaction, 0, del, context, [Array("del".utf8), source])
@@ -464,7 +465,7 @@ extension Shard {
                     return .refused(
                         Array("-ERR value is not an integer or out of range\r\n".utf8))
                 }
-                guard let table = databaseTable(number, beside: context.table) else {
+                guard let table = store.databaseTable(number, beside: context.table) else {
                     return .refused(Array("-ERR DB index is out of range\r\n".utf8))
                 }
                 options.table = table
@@ -502,7 +503,8 @@ extension Shard {
         let source = unsafe Array(words[1])
         let target = unsafe Array(words[2])
         let shards = unsafe [
-            shard(of: words[1], in: context.table), shard(of: words[2], in: context.table),
+            store.shard(of: words[1], in: context.table),
+            store.shard(of: words[2], in: context.table),
         ]
         let state = unsafe resp
         guard let index = unsafe Self.facts(.lindex, state),
@@ -602,9 +604,9 @@ extension Shard {
                 }
             }
             if context.step == .allow { return out.ok() }
-            var bytes = Self.logBytes(changes: (words.count - 1) / Int(facts.keyStep))
+            var bytes = Store.logBytes(changes: (words.count - 1) / Int(facts.keyStep))
             for place in 1..<words.count { bytes += unsafe words[place].count }
-            guard keepLogRoom(bytes, for: context.transaction) else {
+            guard store.keepLogRoom(bytes, for: context.transaction) else {
                 return writeFailure(.unwritable, into: &out)
             }
             out.ok()
@@ -619,7 +621,7 @@ extension Shard {
                 guard unsafe mayOverwrite(words[1], context) else {
                     return out.error(Self.noPermission)
                 }
-                guard keepLogRoom(Self.logBytes(changes: 1), for: context.transaction) else {
+                guard store.keepLogRoom(Store.logBytes(changes: 1), for: context.transaction) else {
                     return writeFailure(.unwritable, into: &out)
                 }
             }

@@ -1,3 +1,4 @@
+import Storage
 import Journal
 import Keyspace
 import Machine
@@ -54,7 +55,7 @@ extension Shard {
         {
             return out.error("ERR a user restores a collection of at most 64 KiB: AUTH as admin")
         }
-        let limits = RDBLimits(valueBytesMax: settings.valueBytesMax, keyBytesMax: Key.bytesMax)
+        let limits = RDBLimits(valueBytesMax: store.limits.valueBytesMax, keyBytesMax: Key.bytesMax)
         let read: RDBValue
         do throws(RDBPayload.Refusal) {
             read = try unsafe RDBPayload.read(words[3], limits)

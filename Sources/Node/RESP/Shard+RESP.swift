@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Synchronization
@@ -27,7 +28,7 @@ extension Shard {
         let fd = transport.fd(of: line)
         let peer = SocketAddress.peer(of: fd)
         let name: StaticString = "default"
-        let table = unsafe table(
+        let table = unsafe store.table(
             UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount),
             adding: true)
         let state = unsafe resp
@@ -62,7 +63,7 @@ extension Shard {
         let allowsInline = session.limits.allowsInline
         session.limits = session.isServed ? RESPLimits() : RESPLimits.stranger
         session.limits.allowsInline = allowsInline
-        if session.isServed { session.limits.bulkBytesMax = settings.valueBytesMax }
+        if session.isServed { session.limits.bulkBytesMax = store.limits.valueBytesMax }
     }
 
     mutating func endSession(_ line: Line) {
@@ -358,10 +359,10 @@ extension Shard {
         if unsafe state.pointee.out.count > RESPWriter.keptBytesMax {
             unsafe moveToClientMemory(&state.pointee.out, from: 0, isNeeded: true)
         }
-        let revealed = unsafe state.pointee.revealedWrite
+        let revealed = store.revealedWrite
         if store.commitPoint.waitsForDisk, store.commitPoint.mustDelay(revealed) {
             guard mail.pending.hasFree else {
-                unsafe state.pointee.revealedWrite = 0
+                store.revealedWrite = 0
                 unsafe state.pointee.out.removeAll()
                 return close(line)
             }
@@ -384,7 +385,7 @@ extension Shard {
                 : append(line, state.pointee.out.written, Self.parts(state.pointee.out))
             if !isSent { close(line) }
         }
-        unsafe state.pointee.revealedWrite = 0
+        store.revealedWrite = 0
         unsafe state.pointee.out.removeAll()
     }
 }

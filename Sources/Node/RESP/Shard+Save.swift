@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Synchronization

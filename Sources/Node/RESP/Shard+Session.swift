@@ -1,3 +1,4 @@
+import Storage
 import Identity
 import Keyspace
 import Machine
@@ -61,7 +62,7 @@ extension Shard {
         unsafe session.pointee.context.version = 2
         unsafe session.pointee.context.asker =
             unsafe session.pointee.isTrusted ? .defaultUser : .nobody
-        if let table = databaseTable(0) { unsafe session.pointee.context.table = table }
+        if let table = store.databaseTable(0) { unsafe session.pointee.context.table = table }
         unsafe applyLogin(line, &session.pointee)
         out.version = 2
         out.simple("RESET")
@@ -196,7 +197,7 @@ extension Shard {
             // A login with a user's secret switches to the shared space, regardless of the previous
             // login.
             let before = unsafe session.pointee.context.table
-            if store.tables[before].space != .shared, let table = databaseTable(0) {
+            if store.tables[before].space != .shared, let table = store.databaseTable(0) {
                 unsafe session.pointee.context.table = table
             }
             // Local Redis clients keep access to records written without a user after they log in.

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Machine
 import Keyspace
@@ -27,15 +28,15 @@ extension Shard {
     /// the value would be written.
     private mutating func canBegin(_ bytes: Int, _ asker: Asker, into out: inout RESPWriter) -> Bool
     {
-        guard fitsQuota(keys: 0, bytes: bytes, asker) else {
+        guard store.fitsQuota(keys: 0, bytes: bytes, asker) else {
             writeFailure(.overQuota, into: &out)
             return false
         }
         // The log reserves at most this much at once, and grows as the parts are written.
         let asked = min(bytes + bytes / 4, 32 << 20)
         // Other clients may fill the log between two parts, so reserve room for the final delete now.
-        if hasLogRoom(changes: 2, valueBytes: asked),
-            keepLogRoom(Self.logBytes(changes: 1), for: store.logMark.transaction)
+        if store.hasLogRoom(changes: 2, valueBytes: asked),
+            store.keepLogRoom(Store.logBytes(changes: 1), for: store.logMark.transaction)
         {
             return true
         }
@@ -49,7 +50,7 @@ extension Shard {
         _ key: UnsafeRawBufferPointer, _ context: RESPContext, bytes: Int,
         into out: inout RESPWriter
     ) -> Bool {
-        guard !settings.evicts, unsafe isThere(key, context) else { return true }
+        guard !store.limits.evicts, unsafe isThere(key, context) else { return true }
         let target = unsafe Key(context.table, key, store.keyspace.hashing)
         let freed = store.keyspace.get(target, at: turn.wallMs)?.valueCount ?? 0
         if store.keyspace.freeBytes >= 2 * bytes - freed { return true }
@@ -74,9 +75,8 @@ extension Shard {
     mutating func deleteAfterParts(_ key: UnsafeRawBufferPointer, _ context: RESPContext) {
         var deletion = unsafe command(.delete, key, context)
         deletion.reach = .all
-        let reply = store.keyspace.run(deletion, at: turn.wallMs)
-        if store.keyspace.changeCount > 0 { recordChanges() }
-        if reply.status == .deleted { unsafe resp.pointee.revealedWrite = reply.position }
+        let reply = store.changeInReservedRoom(deletion)
+        if reply.status == .deleted { store.revealedWrite = reply.position }
     }
 
     // MARK: Collections

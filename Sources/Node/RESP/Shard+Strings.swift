@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -152,13 +153,13 @@ extension Shard {
         }
         let before = out.count
         if answersOld, unsafe !answerValue(words[1], context, into: &out) { return }
-        let reply = change(command)
+        let reply = store.change(command)
         switch reply.status {
         case .created, .updated:
-            unsafe resp.pointee.revealedWrite = reply.position
-            if notifies {
-                unsafe notify(.set, words[1], context)
-                if lifetime != nil { unsafe notify(.expire, words[1], context) }
+            store.revealedWrite = reply.position
+            if store.notifies {
+                unsafe store.note(.set, words[1], in: context.table)
+                if lifetime != nil { unsafe store.note(.expire, words[1], in: context.table) }
             }
             if !answersOld { out.ok() }
         case .conditionFailed: if !answersOld { out.null() }
@@ -224,11 +225,11 @@ extension Shard {
     ) {
         let command = unsafe command(
             .put, words[1], context, value: Value(.bytes, words[2]), condition: .absent)
-        let reply = change(command)
+        let reply = store.change(command)
         switch reply.status {
         case .created, .updated:
-            unsafe resp.pointee.revealedWrite = reply.position
-            if notifies { unsafe notify(.set, words[1], context) }
+            store.revealedWrite = reply.position
+            unsafe store.note(.set, words[1], in: context.table)
             out.integer(1)
         case .conditionFailed: out.integer(0)
         default: writeFailure(reply.status, into: &out)
@@ -244,7 +245,7 @@ extension Shard {
         let command = unsafe command(
             .put, words[1], context, value: Value(.bytes, words[3]), expiry: .at(time))
         guard write(command, context, .set, into: &out) else { return }
-        if notifies { unsafe notify(.expire, words[1], context) }
+        unsafe store.note(.expire, words[1], in: context.table)
         out.ok()
     }
 
@@ -252,10 +253,10 @@ extension Shard {
         let before = out.count
         guard unsafe answerValue(words[1], context, into: &out) else { return }
         let command = unsafe command(.put, words[1], context, value: Value(.bytes, words[2]))
-        let reply = change(command)
+        let reply = store.change(command)
         if reply.status == .created || reply.status == .updated {
-            unsafe resp.pointee.revealedWrite = reply.position
-            if notifies { unsafe notify(.set, words[1], context) }
+            store.revealedWrite = reply.position
+            unsafe store.note(.set, words[1], in: context.table)
         } else {
             out.rewind(to: before)
             writeFailure(reply.status, into: &out)
@@ -267,11 +268,11 @@ extension Shard {
     ) {
         let before = out.count
         guard unsafe answerValue(words[1], context, into: &out) else { return }
-        let reply = unsafe change(command(.delete, words[1], context))
+        let reply = unsafe store.change(command(.delete, words[1], context))
         switch reply.status {
         case .deleted:
-            unsafe resp.pointee.revealedWrite = reply.position
-            if notifies { unsafe notify(.del, words[1], context) }
+            store.revealedWrite = reply.position
+            unsafe store.note(.del, words[1], in: context.table)
         case .missing: break
         default:
             out.rewind(to: before)
@@ -315,19 +316,19 @@ extension Shard {
         let event: KeyEvent
         if case .at(let time) = expiry {
             let isPast = time <= turn.wallMs
-            reply = unsafe change(
+            reply = unsafe store.change(
                 command(isPast ? .delete : .expire, words[1], context, expiry: expiry))
             event = isPast ? .del : .expire
         } else if persists, record.expiresAt != 0 {
-            reply = unsafe change(command(.expire, words[1], context, expiry: .never))
+            reply = unsafe store.change(command(.expire, words[1], context, expiry: .never))
             event = .persist
         } else {
             return
         }
         switch reply.status {
         case .updated, .deleted:
-            unsafe resp.pointee.revealedWrite = reply.position
-            if notifies { unsafe notify(event, words[1], context) }
+            store.revealedWrite = reply.position
+            unsafe store.note(event, words[1], in: context.table)
         default:
             out.rewind(to: before)
             writeFailure(reply.status, into: &out)
@@ -369,7 +370,7 @@ extension Shard {
         _ key: UnsafeRawBufferPointer, _ count: Int, _ context: RESPContext, _ event: KeyEvent,
         into out: inout RESPWriter, _ fill: (UnsafeMutableRawBufferPointer) -> Void
     ) -> Bool {
-        guard count <= settings.valueBytesMax else {
+        guard count <= store.limits.valueBytesMax else {
             out.error(Self.tooLong)
             return false
         }
@@ -393,7 +394,7 @@ extension Shard {
             unsafe record.map { unsafe text($0) } ?? UnsafeRawBufferPointer(start: nil, count: 0)
         let count = old.count - removed.count + added.count
         let isStored: Bool
-        if let record, record.kind == .bytes, count <= settings.valueBytesMax {
+        if let record, record.kind == .bytes, count <= store.limits.valueBytesMax {
             var command = unsafe command(.splice, key, context)
             command.value.kind = .bytes
             command.splice = unsafe ListSplice(
@@ -432,7 +433,7 @@ extension Shard {
         let end = record.map { unsafe text($0).count } ?? 0
         let added = unsafe words[3]
         if added.count == 0 { return out.integer(end) }
-        guard offset <= Int64(settings.valueBytesMax - added.count) else {
+        guard offset <= Int64(store.limits.valueBytesMax - added.count) else {
             return out.error(Self.tooLong)
         }
         let count = unsafe write(

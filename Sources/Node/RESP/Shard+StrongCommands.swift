@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -26,14 +27,15 @@ extension Shard {
         case .flushall:
             for database in 0..<Int64(RESPDatabases.count) {
                 guard let table = store.tables.number(ofDatabase: database) else { continue }
-                if isStrong(table) { return .unsupported }
+                if store.isStrong(table) { return .unsupported }
             }
             return .none
         case .move, .copy:
             let target =
                 facts.command == .move ? moveTarget(words, context) : copyTarget(words, context)
             if let target, target != context.table {
-                return isStrong(target) || isStrong(context.table) ? .unsupported : .none
+                return store.isStrong(target) || store.isStrong(context.table)
+                    ? .unsupported : .none
             }
             use = .keys
         case .flushdb: use = .unsupported
@@ -45,7 +47,7 @@ extension Shard {
             use = facts.keys(words).first == nil ? .none : .keys
         default: use = facts.hasKeys && !facts.flags.contains(.pubsub) ? .keys : .none
         }
-        return isStrong(context.table) ? use : .none
+        return store.isStrong(context.table) ? use : .none
     }
 
     /// PFCOUNT stores the count in the value.
@@ -94,8 +96,8 @@ extension Shard {
         guard var queue = unsafe session.pointee.queue, !queue.isBroken else { return nil }
         unsafe assignContexts(&queue, session)
         let watched = unsafe session.pointee.watched
-        var hasStrong = watched.contains { isStrong($0.table) }
-        var hasOthers = watched.contains { !isStrong($0.table) }
+        var hasStrong = watched.contains { store.isStrong($0.table) }
+        var hasOthers = watched.contains { !store.isStrong($0.table) }
         for (number, entry) in queue.entries.enumerated() {
             let use = queue.withWords(number) { strongUse(entry.facts, $0, entry.context) }
             if use != .none { hasStrong = true }
@@ -226,8 +228,7 @@ extension Shard {
         }
         if watched != nil { out.array(queue.entries.count) }
         // The reply waits until the engines have stored the write, not for this shard's log.
-        let resp = unsafe resp
-        let revealed = unsafe resp.pointee.revealedWrite
+        let revealed = store.revealedWrite
         var steps = 0
         for (number, entry) in queue.entries.enumerated() {
             let start = out.count
@@ -242,7 +243,7 @@ extension Shard {
                 settleReply(entry.facts, from: start, &out)
             }
         }
-        unsafe resp.pointee.revealedWrite = revealed
+        store.revealedWrite = revealed
         return LongText(unsafe Array(out.written), Self.parts(out))
     }
 

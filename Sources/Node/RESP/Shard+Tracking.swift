@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -33,16 +34,16 @@ struct InvalidatedKeys {
         return all
     }()
 
-    mutating func append(_ change: Change, hash: UInt64, writer: UInt64) {
+    mutating func append(_ change: ChangedKey, hash: UInt64, writer: UInt64) {
         if isAll { return }
         if entries.count == Self.keysMax {
             isAll = true
             entries = []
         } else {
-            unsafe entries.append(
+            entries.append(
                 Entry(
-                    key: Array(change.record.key), hash: hash, table: change.table,
-                    owner: change.record.owner, writer: writer))
+                    key: change.key, hash: hash, table: change.table,
+                    owner: change.owner, writer: writer))
         }
     }
 }
@@ -74,19 +75,10 @@ private final class InvalidatedBox {
 /// that client has read. The notification leaves at the end of the turn, after all replies made
 /// before the change.
 extension Shard {
-    /// Whether any client uses tracking. Every write checks this, so it must stay a single load.
-    @inline(__always)
-    var hasTrackers: Bool { unsafe state.pointee.trackers.load(ordering: .relaxed) != 0 }
-
-    @inline(never)
-    mutating func invalidate(_ change: Change) {
-        guard mayBeCached(change.table) else { return }
-        let resp = unsafe resp
-        // An expiry is no change of the client whose command notices it.
-        let isByClient = change.kind != .expired && change.kind != .evicted && !store.expiresFields
-        let writer = unsafe isByClient ? resp.pointee.writer : 0
-        unsafe resp.pointee.invalidated.append(
-            change, hash: trackedHash(change.record.key), writer: writer)
+    mutating func invalidate(_ changed: ChangedKey, writer: UInt64) {
+        guard mayBeCached(changed.table) else { return }
+        let hash = unsafe changed.key.withUnsafeBytes { unsafe trackedHash($0) }
+        unsafe resp.pointee.invalidated.append(changed, hash: hash, writer: writer)
     }
 
     /// A notification names no database, so equal keys of all databases count as one.
@@ -130,7 +122,7 @@ extension Shard {
     ) {
         // In a cluster a script may run in a draft on another shard, so track its declared keys.
         let reads =
-            facts.command.runsScript ? isInCluster : facts.flags.contains(.readonly)
+            facts.command.runsScript ? store.isInCluster : facts.flags.contains(.readonly)
         guard reads, !tracking.wantsAll
         else { return }
         guard words.count <= ClientTracking.keysMax else { return tracking.wantAll() }
@@ -144,7 +136,7 @@ extension Shard {
     /// An admin has changed who may read what. A client may have cached that a key does not exist
     /// because it could not read the record, so this shard's clients must forget everything.
     mutating func forgetTracked() {
-        if hasTrackers { send(.everything) }
+        if store.hasTrackers { send(.everything) }
     }
 
     /// Notifies the clients of all shards of the keys that changed in this turn.
@@ -207,7 +199,7 @@ extension Shard {
     /// A client that may not read a record must not learn that it changed.
     private mutating func mayLearn(_ asker: Asker, of entry: InvalidatedKeys.Entry) -> Bool {
         unsafe entry.key.withUnsafeBytes {
-            unsafe reading(entry.table, asker).covers($0, of: entry.owner)
+            unsafe store.reading(entry.table, asker).covers($0, of: entry.owner)
         }
     }
 
@@ -326,7 +318,8 @@ extension Shard {
         let state = unsafe state
         let desk = unsafe state.pointee.desk
         desk.clients.withLock { _ in
-            let count = unsafe state.pointee.trackers.add(change, ordering: .sequentiallyConsistent)
+            let count = unsafe store.shared.pointee.trackers.add(
+                change, ordering: .sequentiallyConsistent)
             desk.set(.trackers, count.newValue > 0)
         }
     }

@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -14,8 +15,6 @@ struct Weight: BitwiseCopyable {
 /// The shards estimate each costly command by the values that they store. The coordinator adds what
 /// earlier commands of the transaction may have put into the same keys.
 struct Weighing {
-    /// The most work in a user's transaction. At 256 bytes a microsecond, this bounds its log too.
-    static var effortUsMax: Int { 500_000 }
     /// The same if it locks a record of another owner, who may have to wait that long.
     static var foreignEffortUsMax: Int { 100_000 }
     static var commandsMax: Int { 250_000 }
@@ -50,7 +49,7 @@ extension Shard {
         unsafe transaction.pointee.isSending = true
         defer { unsafe transaction.pointee.isSending = false }
         while let number = unsafe transaction.pointee.weighing?.next, number < queue.entries.count,
-            unsafe transaction.pointee.weighing?.effortUs ?? 0 <= Weighing.effortUsMax
+            unsafe transaction.pointee.weighing?.effortUs ?? 0 <= StoreLimits.effortUsMax
         {
             let window = unsafe transaction.pointee.weighing?.target == nil ? Self.windowMax : 1
             guard unsafe transaction.pointee.pending < window,
@@ -125,7 +124,7 @@ extension Shard {
         let addedUs = added.bytes > 0 ? facts.effort(words, on: added) : 0
         let isSearch = facts.command == .lrem || facts.command == .linsert || facts.command == .lpos
         if !facts.isSliced, addedUs > Self.commandEffortUsMax {
-            weighing.effortUs += addedUs + Weighing.effortUsMax
+            weighing.effortUs += addedUs + StoreLimits.effortUsMax
         } else if target != nil || isSearch || !facts.isSliced && !facts.flags.contains(.write) {
             weighing.effortUs += addedUs
         } else {
@@ -152,7 +151,7 @@ extension Shard {
         context.step = .weigh
         var shards = Set<Int>()
         for place in entry.facts.keys(words) {
-            unsafe shards.insert(shard(of: words[place], in: context.table))
+            unsafe shards.insert(store.shard(of: words[place], in: context.table))
         }
         for shard in shards {
             guard let ticket = unsafe takePlace(transaction, RESPTransaction.partSlot) else {
@@ -170,7 +169,7 @@ extension Shard {
             // These estimates only decide when to slice, and assume that all data is in the cache.
             weight.effortUs *= facts.flags.contains(.write) ? 16 : 8
         } else if weight.effortUs > Self.commandEffortUsMax {
-            weight.effortUs += Weighing.effortUsMax
+            weight.effortUs += StoreLimits.effortUsMax
         }
         if facts.targetPlace(words) != nil || facts.command == .move {
             weight.sources = size(facts, words, head.context)
@@ -197,9 +196,9 @@ extension Shard {
         }
         let user = unsafe transaction.pointee.asker.principal
         let waitsIfLong =
-            store.transactions.blocksLongWriters || store.transactions.longUsers.contains(user)
+            transactions.blocksLongWriters || transactions.longUsers.contains(user)
         guard unsafe transaction.pointee.writes,
-            unsafe store.transactions.blocksAllWriters || transaction.pointee.isLong && waitsIfLong
+            unsafe transactions.blocksAllWriters || transaction.pointee.isLong && waitsIfLong
         else {
             unsafe transaction.pointee.weighing = nil
             unsafe beginWriter(transaction)
@@ -217,17 +216,17 @@ extension Shard {
     private mutating func refusal(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ weighing: Weighing
     ) -> StaticString? {
-        if unsafe isHeldBack(transaction.pointee.asker),
+        if unsafe store.isHeldBack(transaction.pointee.asker),
             unsafe transaction.pointee.queue.entries.contains(where: { $0.facts.mayLogMuch })
         {
-            return Self.heldBack
+            return Store.heldBack
         }
         guard unsafe transaction.pointee.asker.isOrdinaryUser else { return nil }
         guard unsafe transaction.pointee.kind == .exec else {
             let isSliced = unsafe transaction.pointee.queue.entries[0].facts.isSliced
-            return !isSliced && weighing.effortUs > Weighing.effortUsMax ? Self.tooMuchWork : nil
+            return !isSliced && weighing.effortUs > StoreLimits.effortUsMax ? Self.tooMuchWork : nil
         }
-        if weighing.effortUs > Weighing.effortUsMax {
+        if weighing.effortUs > StoreLimits.effortUsMax {
             return "ERR a transaction may do at most 500 ms of work, and 70 ms in one step"
         }
         let mostUs = weighing.effortUs + weighing.doubtUs
@@ -240,12 +239,12 @@ extension Shard {
     mutating func beginWriter(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
         guard unsafe transaction.pointee.writes else { return }
         unsafe transaction.pointee.isWriter = true
-        store.transactions.activeWriters += 1
+        transactions.activeWriters += 1
         guard unsafe transaction.pointee.isLong else { return }
-        store.transactions.longWriters += 1
+        transactions.longWriters += 1
         let asker = unsafe transaction.pointee.asker
         if asker.isOrdinaryUser, unsafe !transaction.pointee.queue.runsScripts {
-            store.transactions.longUsers.insert(asker.principal)
+            transactions.longUsers.insert(asker.principal)
         }
     }
 
@@ -254,11 +253,11 @@ extension Shard {
         let (isWriter, user) = unsafe (
             transaction.pointee.isWriter, transaction.pointee.asker.principal
         )
-        if isWriter { store.transactions.activeWriters -= 1 }
+        if isWriter { transactions.activeWriters -= 1 }
         guard unsafe transaction.pointee.isLong else { return }
         if isWriter {
-            store.transactions.longWriters -= 1
-            store.transactions.longUsers.remove(user)
+            transactions.longWriters -= 1
+            transactions.longUsers.remove(user)
         }
         let resp = unsafe resp
         for place in unsafe resp.pointee.waitingWriters.indices
@@ -270,8 +269,8 @@ extension Shard {
 
     /// Lets the transactions continue that waited for the end of a snapshot.
     mutating func unblockWriters() {
-        store.transactions.blocksLongWriters = false
-        store.transactions.blocksAllWriters = false
+        transactions.blocksLongWriters = false
+        transactions.blocksAllWriters = false
         let resp = unsafe resp
         let waiting = unsafe resp.pointee.waitingWriters
         unsafe resp.pointee.waitingWriters.removeAll()

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Machine
 import Synchronization
@@ -34,14 +35,8 @@ import Synchronization
     let hasWarnedOfProxy = Atomic<Bool>(false)
     /// Whether the operator was warned that the kernel does not name the user of a client.
     let hasWarnedOfPeerUser = Atomic<Bool>(false)
-    /// Shards whose records have reached their part of `--max-memory`.
-    let shardsAtMemoryLimit = Atomic<Int>(0)
-    /// Which changes of keys are published on channels (`notify-keyspace-events`).
-    let keyEvents = Atomic<UInt32>(0)
     /// Redis clients that are blocked in a command such as BLPOP.
     let blockedClients = Atomic<Int>(0)
-    /// Clients that use CLIENT TRACKING.
-    let trackers = Atomic<Int>(0)
     let scripts = Scripts()
     let options = LiveOptions()
     /// Shared state of the Redis server commands: SLOWLOG, MONITOR, CLIENT PAUSE, CONFIG SET.
@@ -58,6 +53,9 @@ import Synchronization
     /// The figures of each shard. Any shard may read them.
     let figures: UnsafeMutablePointer<ShardFigures>
     let facts: NodeFacts
+    let stores = unsafe SharedStoreState.make()
+    /// Each shard's data from earlier runs. Written before `Durability.isLoaded`, and read once.
+    let loaded: UnsafeMutablePointer<LoadedShard.Place>
 
     static func make(
         shardCount: Int, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int, facts: NodeFacts
@@ -98,6 +96,7 @@ import Synchronization
         unsafe self.wakers = unsafe wakers
         unsafe self.figures = unsafe figures
         self.facts = facts
+        unsafe loaded = .allocate(capacity: shardCount)
         clientMemory = ClientMemory(bytesMax: clientBytesMax)
         bodyShares = Guarded(FairShares(countMax: min(bodyBytesMax, clientBytesMax)))
         sockets = ConnectionLimit(countMax: socketsMax)

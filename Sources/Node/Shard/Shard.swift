@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Glibc
 import Identity
@@ -14,16 +15,19 @@ import Wire
 /// sends the output that was gathered.
 @safe struct Shard: ~Copyable {
     let number: Int
-    var settings: ShardSettings
+    let settings: ShardSettings
     /// The state that all shards share.
     let state: UnsafeMutablePointer<NodeState>
-    let log: Logger
     /// The clock of this turn.
     var turn: Turn
     /// Sockets, their input and their output.
     var transport: Transport
     /// The records, the log, and the commit point.
-    var store: Store
+    let storePlace: UnsafeMutablePointer<Store>
+    /// Locked keys, and the transactions that hold them.
+    var transactions = OpenTransactions()
+    /// This shard's side of the cluster.
+    var peers: Peers
     /// This shard's part of snapshots and dumps.
     var snapshots = Snapshots()
     /// Messages between this shard and the others, and the replies that are pending.
@@ -38,8 +42,14 @@ import Wire
     let resp: UnsafeMutablePointer<RESPState>
     var figures: Figures
 
+    /// The store is behind a pointer, so that a command can use it without the shard.
+    var store: Store {
+        unsafeAddress { unsafe UnsafePointer(storePlace) }
+        nonmutating unsafeMutableAddress { unsafe storePlace }
+    }
+    var log: Logger { store.log }
+
     static let respListener: UInt32 = 1
-    private var isDraining = false
     /// How soon a shard tries again when a mailbox was too full for its answers.
     private static let backlogRetryMs: UInt64 = 1
     /// Changes are sent before replies if they go to at most this many subscribers.
@@ -66,24 +76,34 @@ import Wire
         } catch {
             throw SystemError("reserve memory", error.errno, hint: error.description)
         }
-        return Shard(
-            start, turn: turn, transport: transport, mail: mail,
-            store: Store(start, keyspace: keyspace))
+        let state = unsafe start.state
+        let store = UnsafeMutablePointer<Store>.allocate(capacity: 1)
+        unsafe store.initialize(
+            to: Store(
+                keyspace, seed: start.keyspace.seed, shard: start.number,
+                wakers: (0..<state.pointee.shardCount).map { unsafe state.pointee.wakers[$0] },
+                shared: state.pointee.stores, limits: start.limits, registry: start.registry,
+                owners: start.owners, contentTypes: start.contentTypes,
+                grants: start.accounts.shared.grants, durability: start.durability,
+                outbox: ClusterOutbox(
+                    origin: start.exchange.startsAs, newestStamp: start.exchange.newestStamp),
+                clientMemory: state.pointee.clientMemory, log: start.log))
+        return unsafe Shard(start, turn: turn, transport: transport, mail: mail, store: store)
     }
 
     private init(
         _ start: ShardStart, turn: Turn, transport: consuming Transport, mail: consuming Mail,
-        store: consuming Store
+        store: UnsafeMutablePointer<Store>
     ) {
         number = start.number
         settings = start.settings
         unsafe state = unsafe start.state
-        log = start.log
         self.turn = turn
         self.transport = transport
         self.mail = mail
-        self.store = store
-        streams = Streams(start)
+        unsafe storePlace = store
+        peers = Peers(start.exchange)
+        streams = unsafe Streams(start, store.pointee.feed)
         accounts = Accounts(start)
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
         unsafe resp = .allocate(capacity: 1)
@@ -113,7 +133,7 @@ import Wire
             unsafe fetchAhead(batch)
             if store.isSyncing {
                 for place in 0..<batch.count {
-                    continueSync()
+                    store.continueSync()
                     unsafe act(on: batch[place])
                 }
             } else {
@@ -131,14 +151,15 @@ import Wire
             expireTimers()
             unsafe accounts.desk?.pointee.summarize(nowMs: turn.nowMs)
             saveUsage()
-            maintainKeyspace()
+            if store.tend() { measureKeyspace() }
             tendCluster()
-            continueClearing()
+            store.continueClearing()
             continueSnapshot()
             continueDump()
+            announceChanges()
             // The commit point: no reply that reveals a write leaves before this line.
             commit()
-            if store.peers.isSharing { sendChanges() }
+            if store.outbox.isSharing { sendChanges() }
             sendInvalidations()
             deliverChanges()
             let answers = transport.dirty.count
@@ -147,7 +168,7 @@ import Wire
             publishMailboxes()
             flushDirty()
             if transport.carriers.count > 0 { flushCarriers() }
-            if store.peers.hasQueued {
+            if peers.hasQueued {
                 transport.driver.submit()
                 wakeClusterThread()
             }
@@ -156,7 +177,7 @@ import Wire
             giveMemoryBack()
             publishFigures()
         }
-        finishLog()
+        store.finishJournal()
     }
 
     /// How long the driver may wait. Checks the mailboxes once more after it has announced that the
@@ -170,6 +191,7 @@ import Wire
         let hasInput = transport.runnable.count > 0
         if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }
         if hasLongCommands || hasTransactionWork || hasWaitingWork { return 0 }
+        if store.hasChangedKeys { return 0 }
         if store.hasUpkeep || snapshotContinues || dumpContinues || hasDecided() { return 0 }
         if unsafe resp.pointee.channels.hasLeaving { return 0 }
         var wakeMs = transport.timers.nextDeadlineMs
@@ -188,13 +210,13 @@ import Wire
             wake(by: turn.wakeMs(forWallMs: store.keyspace.nextFieldEndMs))
         }
         wake(by: transport.acceptRetryMs)
-        if !streams.publisher.late.isEmpty {
-            wake(by: streams.publisher.late.dueNs / 1_000_000 + 1)
+        if !store.feed.late.isEmpty {
+            wake(by: store.feed.late.dueNs / 1_000_000 + 1)
         }
-        if let keeper = unsafe store.keeper {
+        if let journal = unsafe store.journal {
             // Requests that continued after the commit point may have written to the log.
-            if unsafe keeper.pointee.hasUnwritten { return 0 }
-            wake(by: unsafe keeper.pointee.nextDueMs)
+            if unsafe journal.pointee.hasUnwritten { return 0 }
+            wake(by: unsafe journal.pointee.nextDueMs)
         }
         wake(by: clusterDueMs)
         wake(by: store.clearingDueMs)
@@ -220,10 +242,10 @@ import Wire
         turn.shareStartNs = turn.startNs
         turn.nowMs = turn.startNs / 1_000_000
         turn.number &+= 1
-        replyMemory.beginTurn(nowMs: turn.nowMs)
         mail.awaitsMailRoom = false
         turn.wallMs = Int64(Clock.wallMs())
-        if isInCluster { useClusterClock() }
+        if store.isInCluster { useClusterClock() }
+        store.beginTurn(startNs: turn.startNs, nowMs: turn.nowMs, wallMs: turn.wallMs)
         if isLoading { takeLoaded() }
         takeNewRules()
         if accounts.authenticator.hasEnds {
@@ -234,7 +256,7 @@ import Wire
         if second != turn.dateSecond {
             rateCommands(overS: second - turn.dateSecond, atS: second)
             turn.dateSecond = second
-            figures.isMeasured = false
+            store.isMeasured = false
             if number == 0, !isLoading, accounts.keyRing.hasUnsaved.load(ordering: .relaxed) {
                 saveKeyUses()
             }
@@ -243,7 +265,7 @@ import Wire
         }
         if let retry = transport.acceptRetryMs, retry <= turn.nowMs {
             transport.acceptRetryMs = nil
-            for listener in 0..<Transport.listenersMax where !isDraining {
+            for listener in 0..<Transport.listenersMax where !transport.isDraining {
                 let fd = unsafe transport.listenerFDs[listener]
                 if fd >= 0 { transport.driver.accept(listener: UInt32(listener), fd: fd) }
             }
@@ -261,7 +283,7 @@ import Wire
         store.registry.update(&store.tables)
         recheckStreams()
         forgetTracked()
-        noteStrongTables()
+        unsafe store.noteStrongTables(evicts: state.pointee.options.evicts)
     }
 
     private mutating func act(on completion: Completion) {
@@ -285,7 +307,7 @@ import Wire
         case .woken:
             readLogins()
             readDatabaseAnswers()
-            readDiskWork()
+            store.readDiskWork()
             answerSnapshotWaiters()
             answerSaves()
         }
@@ -342,7 +364,7 @@ import Wire
             shedStreams()
             return false
         case .draining:
-            if !isDraining { beginDraining() }
+            if !transport.isDraining { beginDraining() }
             // Another shard may still assign a connection to this one, and its clients may need
             // keys of this one. So all shards end together, when none accepts connections and none
             // has any.
@@ -354,7 +376,7 @@ import Wire
 
     /// Stops accepting connections, and ends those on which nothing is in progress.
     private mutating func beginDraining() {
-        isDraining = true
+        transport.isDraining = true
         closeUsage()
         snapshotBeforeEnd()
         if transport.acceptRetryMs != nil {
@@ -374,5 +396,5 @@ import Wire
         }
     }
 
-    var acceptsNoMoreRequests: Bool { isDraining }
+    var acceptsNoMoreRequests: Bool { transport.isDraining }
 }

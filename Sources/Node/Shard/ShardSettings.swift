@@ -25,10 +25,6 @@ import Wire
     var testRoutes = false
     /// Requests of one connection that may be pending on other shards.
     var pipelineDepthMax: UInt32 = 1024
-    var valueBytesMax = 8 << 20
-    /// The most text that a RESP command copies into its reply in one step. Writing to new memory
-    /// takes about a millisecond for each MiB. The admin has no such limit.
-    var replyBytesMax = 64 << 20
     /// Unsent bytes that one stream may hold.
     var streamBufferBytes = 256 * 1024
     var corsOrigin = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
@@ -42,12 +38,6 @@ import Wire
     var isLocalMode = false
     /// Whether there is an `ADMIN_PASSWORD`.
     var hasAdmin = false
-    var memoryBytesMax = 0
-    /// The only setting that changes while the shard runs.
-    var evicts = false
-    /// `--consistency strong`.
-    var isStrongByDefault = false
-    var quota: Quota?
 
     /// After a connection has used its whole share of a turn, its share of the next turn is divided
     /// by this.

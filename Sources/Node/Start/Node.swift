@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Glibc
 import HTTP2
@@ -79,14 +80,16 @@ public enum Node {
         settings.hasAdmin = configuration.adminPassword != nil
         settings.isLocalMode =
             settings.listenerIsLoopback && respListener?.isLoopback != false && !settings.hasAdmin
-        settings.memoryBytesMax = keyspace.memoryBytesMax * shardCount
-        settings.isStrongByDefault = configuration.consistency == .strong
-        settings.evicts = keyspace.eviction == .lru
-        settings.quota = keyspace.quota
-        let clientBytes = clientBytes(configuration, records: settings.memoryBytesMax)
+        var limits = StoreLimits()
+        limits.valueBytesMax = configuration.valueBytesMax
+        limits.memoryBytesMax = keyspace.memoryBytesMax * shardCount
+        limits.isStrongByDefault = configuration.consistency == .strong
+        limits.evicts = keyspace.eviction == .lru
+        limits.quota = keyspace.quota
+        let clientBytes = clientBytes(configuration, records: limits.memoryBytesMax)
         settings.blockPoolBytes = min(
             ShardSettings.blockPoolBytesMax, clientBytes / ShardSettings.poolsPart / shardCount)
-        settings.replyBytesMax = max(settings.replyBytesMax, 2 * settings.valueBytesMax)
+        limits.replyBytesMax = max(limits.replyBytesMax, 2 * limits.valueBytesMax)
         settings.refusalsMax = max(1, ShardSettings.refusalsOfNodeMax / shardCount)
         let bound = listener.address.text
         let facts = NodeFacts(
@@ -114,7 +117,7 @@ public enum Node {
         }
 
         let registry = TableRegistry(
-            seed: keyspace.seed, memoryBytes: settings.memoryBytesMax, quota: keyspace.quota?.limit)
+            seed: keyspace.seed, memoryBytes: limits.memoryBytesMax, quota: keyspace.quota?.limit)
         let options = unsafe state.pointee.options
         options.begin(with: configuration, registry)
         let origin = UInt64.random(in: .min ... .max)
@@ -153,7 +156,7 @@ public enum Node {
         let listenerFD = listener.release()
         for number in 0..<shardCount {
             let start = unsafe ShardStart(
-                number: number, settings: settings, state: state, choice: choice,
+                number: number, settings: settings, limits: limits, state: state, choice: choice,
                 slotCount: connectionsMax + state.pointee.http2Streams.countMax
                     + settings.refusalsMax, healthBody: health,
                 listenerFD: number == 0 ? listenerFD : -1,
@@ -185,10 +188,16 @@ public enum Node {
             unsafe try database?.load(into: &loaded.shards[0].pointee.accounts)
             let keyEvents =
                 configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.keyEvents
-            unsafe state.pointee.keyEvents.store(keyEvents?.rawValue ?? 0, ordering: .relaxed)
+            unsafe state.pointee.stores.pointee.keyEvents.store(
+                keyEvents?.rawValue ?? 0, ordering: .relaxed)
             unsafe FunctionLibraries.adopt(loaded.libraries, state, log)
+            for shard in 0..<shardCount {
+                unsafe state.pointee.loaded[shard] = loaded.shards[shard]
+            }
             try durability.handOver(
-                from: loaded, startedS: facts.startedMs / 1000, wakers: wakers, log)
+                loaded.manifest, epoch: loaded.epoch, logBytes: loaded.logBytes,
+                snapshotBytes: loaded.snapshotBytes, startedS: facts.startedMs / 1000,
+                wakers: wakers, log)
         } catch {
             complain("\(error)")
             return 1
@@ -439,7 +448,6 @@ public enum Node {
         settings.connectionsMax = connectionsMax
         settings.testRoutes = configuration.testRoutes
         settings.pipelineDepthMax = UInt32(clamping: configuration.pipelineDepthMax)
-        settings.valueBytesMax = configuration.valueBytesMax
         settings.heartbeatMs = UInt64(configuration.heartbeatMs)
         settings.streamBufferBytes = configuration.streamBufferBytes
         unsafe settings.corsOrigin = unsafe kept(configuration.corsOrigin)

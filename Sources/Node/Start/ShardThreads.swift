@@ -1,3 +1,4 @@
+import Storage
 import Glibc
 import Keyspace
 import Machine
@@ -7,6 +8,7 @@ import Synchronization
 @safe struct ShardStart: @unchecked Sendable {
     let number: Int
     let settings: ShardSettings
+    let limits: StoreLimits
     let state: UnsafeMutablePointer<NodeState>
     let choice: IOProbe.Choice
     let slotCount: Int

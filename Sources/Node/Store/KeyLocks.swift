@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -208,7 +209,7 @@ extension Message {
 }
 
 extension Shard {
-    var hasLocks: Bool { !store.locks.isEmpty }
+    var hasLocks: Bool { !transactions.locks.isEmpty }
 
     // MARK: Asking
 
@@ -255,13 +256,13 @@ extension Shard {
         _ claim: KeyLocks.Claim, for transaction: UInt64, asker: Int, ticket: UInt64, _ user: Asker
     ) {
         let claim = user.isOrdinaryUser ? permitted(claim, for: transaction, user) : claim
-        if store.locks.blocks(claim) {
-            return unsafe store.locks.wait(
+        if transactions.locks.blocks(claim) {
+            return unsafe transactions.locks.wait(
                 KeyLocks.Waiting(
                     claim: claim, transaction: transaction, asker: asker, ticket: ticket,
                     message: nil))
         }
-        store.locks.hold(claim, for: transaction)
+        transactions.locks.hold(claim, for: transaction)
         grant(claim, asker, ticket)
     }
 
@@ -272,10 +273,10 @@ extension Shard {
     }
 
     mutating func releaseLocks(_ transaction: UInt64) {
-        store.locks.release(transaction)
-        releaseLogRoom(for: transaction)
-        store.transactions.uncommitted.removeAll { $0.id == transaction }
-        store.transactions.unlockedKeys[transaction] = nil
+        transactions.locks.release(transaction)
+        store.releaseLogRoom(for: transaction)
+        store.uncommitted.removeAll { $0.id == transaction }
+        transactions.unlockedKeys[transaction] = nil
         continueUnlocked()
     }
 
@@ -283,20 +284,20 @@ extension Shard {
     mutating func continueUnlocked() {
         // A request that continues may be a transaction that ends at once and releases its locks
         // here, too. The loop below then continues the next one, so that the calls do not nest.
-        guard !store.transactions.isReleasing else { return }
-        store.transactions.isReleasing = true
-        defer { store.transactions.isReleasing = false }
+        guard !transactions.isReleasing else { return }
+        transactions.isReleasing = true
+        defer { transactions.isReleasing = false }
         var (count, endNs) = (Int32(0), UInt64(0))
-        while let next = store.locks.next() {
+        while let next = transactions.locks.next() {
             guard let message = unsafe next.message else {
-                store.locks.hold(next.claim, for: next.transaction)
+                transactions.locks.hold(next.claim, for: next.transaction)
                 grant(next.claim, next.asker, next.ticket)
                 continue
             }
             clientMemory.release(message.count)
-            store.transactions.passesLocks = true
+            transactions.passesLocks = true
             unsafe receive(UnsafeRawBufferPointer(message), from: next.asker)
-            store.transactions.passesLocks = false
+            transactions.passesLocks = false
             unsafe message.deallocate()
             if isLoopOver(&count, &endNs) {
                 let resp = unsafe resp
@@ -313,11 +314,11 @@ extension Shard {
     mutating func mayLock(_ key: UnsafeRawBufferPointer, _ table: TableNumber, _ user: Asker)
         -> Bool
     {
-        unsafe reading(table, user).admits(key) || writing(table, user).admits(key)
+        unsafe store.reading(table, user).admits(key) || store.writing(table, user).admits(key)
     }
 
     private mutating func mayLock(_ record: Record, _ user: Asker) -> Bool {
-        shows(record, to: user) || writing(record.table, user).covers(record)
+        store.shows(record, to: user) || store.writing(record.table, user).covers(record)
     }
 
     /// Whether a command may lock its keys, or make others wait behind it for them.
@@ -351,7 +352,7 @@ extension Shard {
             if mayLock(record, user) { claim.isForeign = true } else { unlocked.insert(hash) }
         }
         guard !unlocked.isEmpty else { return claim }
-        store.transactions.unlockedKeys[transaction] = unlocked
+        transactions.unlockedKeys[transaction] = unlocked
         claim.keys = KeyHashes(claim.keys.all.filter { !unlocked.contains($0) })
         return claim
     }
@@ -360,7 +361,7 @@ extension Shard {
     /// lock. The record may be gone by now, and then nothing else would refuse the write.
     @inline(never)
     mutating func restrictToLocked(_ head: inout Message.Command, _ words: RESPWords) {
-        guard let unlocked = store.transactions.unlockedKeys[head.context.transaction] else {
+        guard let unlocked = transactions.unlockedKeys[head.context.transaction] else {
             return
         }
         // A step of a command has its keys in other positions, so every word counts.
@@ -404,16 +405,16 @@ extension Shard {
     mutating func mustWait(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> Bool {
-        if store.transactions.passesLocks { return false }
+        if transactions.passesLocks { return false }
         let claim = claim(facts, words, context)
         if claim.isEmpty { return false }
-        return store.locks.blocks(claim)
+        return transactions.locks.blocks(claim)
     }
 
     /// Whether work on one key has to wait for a lock.
     mutating func mustWait(_ hash: UInt64) -> Bool {
-        if store.transactions.passesLocks { return false }
-        return store.locks.blocks(KeyLocks.Claim(keys: [hash]))
+        if transactions.passesLocks { return false }
+        return transactions.locks.blocks(KeyLocks.Claim(keys: [hash]))
     }
 
     /// Keeps a message until its keys are unlocked. Its bytes count as memory held for a client.
@@ -424,7 +425,7 @@ extension Shard {
             byteCount: message.count, alignment: 8)
         unsafe copy.copyMemory(from: message)
         clientMemory.hold(message.count)
-        unsafe store.locks.wait(
+        unsafe transactions.locks.wait(
             KeyLocks.Waiting(
                 claim: claim, transaction: 0, asker: shard, ticket: 0, message: copy))
     }

@@ -1,17 +1,13 @@
 import Keyspace
 
 /// What the locks, the log and the snapshots of one shard know about unfinished transactions.
-@safe struct OpenTransactions {
-    /// How many transactions this shard has begun.
-    var begunCount: UInt64 = 0
+@safe struct OpenTransactions: ~Copyable {
+    var locks = KeyLocks()
     /// The current message has already waited for its locks, so it skips the lock check.
     var passesLocks = false
     /// A loop is running the work that waited for locks. If that work releases more locks, the same
     /// loop continues, so there is no recursion.
     var isReleasing = false
-    /// Transactions that have written on this shard and still hold their locks, each with the log
-    /// position of its first record. In log order.
-    var uncommitted: [(id: UInt64, position: CommitPosition)] = []
     /// Keys that a transaction named, but that its user may not lock.
     var unlockedKeys: [UInt64: KeyHashes] = [:]
     /// How many writing transactions this shard coordinates that have all their locks.
@@ -27,6 +23,4 @@ import Keyspace
     /// Transactions that are complete, in the order of their end records in the log. The client
     /// gets the reply once the end record is durable.
     var decided: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
-    /// Space reserved in this shard's log for later steps of a transaction, by transaction id.
-    var keptLogBytes: [UInt64: Int] = [:]
 }

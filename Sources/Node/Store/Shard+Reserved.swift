@@ -1,3 +1,4 @@
+import Storage
 import Identity
 import Keyspace
 import Machine
@@ -90,7 +91,9 @@ extension Shard {
         _ settings: TableSettings
     ) {
         let ticket = awaitAnswer(line, shape)
-        if isInCluster, let wanted = settings.consistency, (wanted == .strong) != isStrong(table) {
+        if store.isInCluster, let wanted = settings.consistency,
+            (wanted == .strong) != store.isStrong(table)
+        {
             return checkConsistencyChange(of: table) { shard, refusal in
                 guard let refusal else {
                     return shard.storeSettings(table, settings, ticket: ticket)
@@ -149,6 +152,17 @@ extension Shard {
                     ? receipts.count == receipts.others : receipts.isMajority
                 if isKnown { return shard.replySettings(line, shape, table) }
                 shard.replyError(line, shape, .serviceUnavailable, ErrorText(Self.unconfirmed))
+            }
+        }
+    }
+}
+
+extension Shard {
+    /// Writes a setting on the shard of its name. False: the write was not sent.
+    mutating func storeSetting(_ name: [UInt8], _ text: String, ticket: UInt64) -> Bool {
+        unsafe name.withUnsafeBytes { name in
+            unsafe StoredSetting.value(text).withUnsafeBytes {
+                unsafe store(name, $0, in: ReservedTable.settings, onlyNew: false, ticket: ticket)
             }
         }
     }

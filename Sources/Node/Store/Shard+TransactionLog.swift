@@ -1,28 +1,12 @@
+import Storage
 import Journal
 import Keyspace
 import Machine
 import Wire
 
-/// The transaction of the records that are being logged, and their positions.
-struct LogMark: BitwiseCopyable {
-    /// 0: none.
-    var transaction: UInt64 = 0
-    var first: CommitPosition = 0
-    var last: CommitPosition = 0
-    /// Whether the log has reserved room for the transaction's end record.
-    var keepsRoom = false
-}
-
-/// Makes a transaction all or nothing after a crash: its records carry its id, and count only if
-/// its end record is in the log, too. See docs/transactions.md.
+/// Begins and commits the transactions of Redis clients. `Store` logs them.
 extension Shard {
     static var busy: StaticString { "ERR the server has too much to do" }
-
-    /// The id of a new transaction, unique in this run of the node.
-    mutating func nextTransaction() -> UInt64 {
-        store.transactions.begunCount += 1
-        return store.transactions.begunCount << 8 | UInt64(number)
-    }
 
     // MARK: On this shard alone
 
@@ -44,88 +28,26 @@ extension Shard {
         }
     }
 
-    /// All writes from here to `endAtomicWrites`, in the same turn, are one transaction.
-    mutating func beginAtomicWrites() {
-        store.logMark = LogMark(transaction: nextTransaction())
-        store.logMark.keepsRoom = reserveLog(TransactionEnd.fixedBytes)
-    }
-
-    mutating func endAtomicWrites() {
-        let mark = store.logMark
-        store.logMark = LogMark()
-        if mark.keepsRoom { releaseLogRoom(TransactionEnd.fixedBytes) }
-        guard mark.last > 0 else { return }
-        let resp = unsafe resp
-        unsafe resp.pointee.revealedWrite = logEnd(TransactionEnd(id: mark.transaction))
-    }
-
     /// Begins a transaction whose only command writes on this shard alone, in several turns. False: a
     /// snapshot has to end first.
     mutating func beginWriting(_ transaction: UInt64) -> Bool {
-        if store.transactions.blocksLongWriters { return false }
-        store.transactions.longWriters += 1
+        if transactions.blocksLongWriters { return false }
+        transactions.longWriters += 1
         // If the log has no room for the end record, the command's first write fails too.
-        _ = keepLogRoom(TransactionEnd.fixedBytes, for: transaction)
+        _ = store.keepLogRoom(TransactionEnd.fixedBytes, for: transaction)
         return true
     }
 
     /// Ends a transaction begun by `beginWriting`. The caller releases its locks.
     mutating func endWriting(_ transaction: UInt64, hasWritten: Bool) {
-        let resp = unsafe resp
-        store.transactions.longWriters -= 1
-        releaseLogRoom(for: transaction)
+        transactions.longWriters -= 1
+        store.releaseLogRoom(for: transaction)
         guard hasWritten else { return }
-        unsafe resp.pointee.revealedWrite = logEnd(TransactionEnd(id: transaction))
-        if store.hasStrongTables { syncBeforeRevealing() }
+        store.revealedWrite = store.logEnd(TransactionEnd(id: transaction))
+        if store.hasStrongTables { store.syncBeforeRevealing() }
     }
 
     // MARK: Over shards
-
-    /// This shard has uncommitted writes of a transaction. Subscribers do not receive them before
-    /// it commits.
-    mutating func noteUncommitted(_ mark: LogMark) {
-        guard mark.transaction != 0, mark.last > 0 else { return }
-        guard !store.transactions.uncommitted.contains(where: { $0.id == mark.transaction })
-        else { return }
-        store.transactions.uncommitted.append((mark.transaction, mark.first))
-    }
-
-    /// Changes up to this position may be delivered to subscribers. They are safe, and come before
-    /// the first uncommitted write of a transaction.
-    var deliverable: CommitPosition {
-        mutating get {
-            guard let first = store.transactions.uncommitted.first else {
-                return store.commitPoint.safe
-            }
-            return min(store.commitPoint.safe, first.position - 1)
-        }
-    }
-
-    mutating func reserveLog(_ bytes: Int) -> Bool {
-        guard let keeper = unsafe store.keeper else { return false }
-        return unsafe keeper.pointee.reserve(bytes)
-    }
-
-    mutating func releaseLogRoom(_ bytes: Int) {
-        guard bytes > 0, let keeper = unsafe store.keeper else { return }
-        unsafe keeper.pointee.releaseReserved(bytes)
-    }
-
-    /// Reserves log room for a later step of a transaction: once another shard has written its
-    /// part, this shard's part must not fail. The room is released when the next step comes, or
-    /// with the locks.
-    mutating func keepLogRoom(_ bytes: Int, for transaction: UInt64) -> Bool {
-        guard reserveLog(bytes) else { return false }
-        store.transactions.keptLogBytes[transaction, default: 0] += bytes
-        return true
-    }
-
-    mutating func releaseLogRoom(for transaction: UInt64) {
-        guard !store.transactions.keptLogBytes.isEmpty,
-            let bytes = store.transactions.keptLogBytes.removeValue(forKey: transaction)
-        else { return }
-        releaseLogRoom(bytes)
-    }
 
     /// Refuses a transaction because the log has no room for its end record.
     mutating func refuseUnlogged(_ kind: RESPTransaction.Kind, into out: inout RESPWriter) {
@@ -135,14 +57,6 @@ extension Shard {
         )
     }
 
-    private mutating func logEnd(_ end: TransactionEnd) -> CommitPosition {
-        let position = store.keyspace.passPosition()
-        guard let keeper = unsafe store.keeper else { return position }
-        let logged = unsafe keeper.pointee.append(end)
-        invariant(logged == position, "the log counts other positions than the keyspace")
-        return position
-    }
-
     /// Commits a transaction after all its commands have run: its end record goes into the log. The
     /// client gets the reply when that record is safe.
     mutating func decide(
@@ -150,7 +64,7 @@ extension Shard {
     ) {
         let others = unsafe transaction.pointee.lasts.filter { $0.shard != number }
         unsafe transaction.pointee.reply = reply
-        unsafe transaction.pointee.decided = logEnd(
+        unsafe transaction.pointee.decided = store.logEnd(
             TransactionEnd(id: transaction.pointee.id, others: others))
         if unsafe mayEndAtOnce(transaction) {
             if let index = unsafe connection(of: transaction.pointee.ticket) {
@@ -158,11 +72,13 @@ extension Shard {
             }
             return unsafe end(transaction, reply)
         }
-        unsafe store.transactions.decided.append(transaction)
+        unsafe transactions.decided.append(transaction)
         guard store.hasStrongTables else { return }
         // The parts on other shards are synced, but recovery applies them only if the end record is
         // on disk, too.
-        for entry in unsafe transaction.pointee.queue.entries { syncIfStrong(entry.context.table) }
+        for entry in unsafe transaction.pointee.queue.entries {
+            store.syncIfStrong(entry.context.table)
+        }
     }
 
     /// A script on this shard alone is safe at the turn's commit point, like a plain write. Holding
@@ -176,22 +92,22 @@ extension Shard {
 
     /// Whether the reply to a committed transaction can be sent.
     mutating func hasDecided() -> Bool {
-        guard let first = unsafe store.transactions.decided.first else { return false }
+        guard let first = unsafe transactions.decided.first else { return false }
         return unsafe first.pointee.decided <= store.commitPoint.safe || hasLogFailed
     }
 
     private var hasLogFailed: Bool {
         mutating get {
-            guard let keeper = unsafe store.keeper else { return false }
-            return unsafe keeper.pointee.logFailure != nil
+            guard let journal = unsafe store.journal else { return false }
+            return unsafe journal.pointee.logFailure != nil
         }
     }
 
     /// Finishes the transactions whose end record is safe. Requests that wait for their keys then
     /// continue, so this must happen before the turn's commit point.
     mutating func endDecided() {
-        while hasDecided(), let first = unsafe store.transactions.decided.first {
-            _ = unsafe store.transactions.decided.removeFirst()
+        while hasDecided(), let first = unsafe transactions.decided.first {
+            _ = unsafe transactions.decided.removeFirst()
             if unsafe first.pointee.decided <= store.commitPoint.safe {
                 unsafe end(first, first.pointee.reply)
             } else {

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -17,8 +18,6 @@ import Wire
 @safe struct Frame {
     /// The room before the data: a chunk's head, `lagged`, and an id with one position.
     static let roomBefore = 160
-    static let dataPrefix = 6
-    static let dataSuffix = 2
 
     var references: UInt32 = 1
     var sizeClass: UInt8
@@ -185,7 +184,7 @@ extension FramePool {
         key: UnsafeRawBufferPointer, text: UnsafeRawBufferPointer
     ) -> UnsafeMutablePointer<Frame> {
         let dataStart = key.count + Frame.roomBefore
-        let dataEnd = dataStart + Frame.dataPrefix + text.count + Frame.dataSuffix
+        let dataEnd = dataStart + LongEvent.dataPrefix + text.count + LongEvent.dataSuffix
         let frame = unsafe make(dataEnd + 2)
         unsafe frame.pointee.keyCount = UInt16(key.count)
         unsafe frame.pointee.dataStart = UInt32(dataStart)
@@ -205,8 +204,8 @@ extension FramePool {
 
     /// The event's JSON.
     @unsafe static func text(_ frame: UnsafeMutablePointer<Frame>) -> UnsafeRawBufferPointer {
-        let start = unsafe Int(frame.pointee.dataStart) + Frame.dataPrefix
-        let end = unsafe Int(frame.pointee.dataEnd) - Frame.dataSuffix
+        let start = unsafe Int(frame.pointee.dataStart) + LongEvent.dataPrefix
+        let end = unsafe Int(frame.pointee.dataEnd) - LongEvent.dataSuffix
         return unsafe UnsafeRawBufferPointer(start: bytes(frame) + start, count: end - start)
     }
 

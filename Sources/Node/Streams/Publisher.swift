@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -29,12 +30,6 @@ import Wire
     /// How many topics are forgotten in one turn.
     private static let forgottenPerTurn = 1024
 
-    /// Whether there are subscribers, or some may reconnect. If so, changes are numbered, and those
-    /// of subscribed topics are recorded.
-    var hasListeners = false
-    var recent = RecentChanges()
-    var late = LateEvents()
-    var interest: InterestIndex
     /// Changes up to this one were delivered, or skipped because they had no subscribers.
     var deliveredSeq: UInt64 = 0
     var deliveredCursor: RecentChanges.Cursor
@@ -43,23 +38,22 @@ import Wire
     var outlets: [Outlet]
     var behindCount = 0
 
-    init(hashing: KeyHash, shards: Int) {
-        interest = InterestIndex(hashing: hashing)
-        deliveredCursor = recent.end
-        outlets = Array(repeating: Outlet(cursor: recent.end), count: shards)
+    init(_ feed: borrowing ChangeFeed, shards: Int) {
+        deliveredCursor = feed.recent.end
+        outlets = Array(repeating: Outlet(cursor: feed.recent.end), count: shards)
     }
 
     /// Drops topics whose subscribers did not reconnect. When the last topic is gone, drops all
     /// other state too.
-    mutating func forget(at nowMs: UInt64) {
+    mutating func forget(at nowMs: UInt64, in feed: inout ChangeFeed) {
         guard nowMs > Self.keptMs else { return }
-        interest.forget(leftBefore: nowMs - Self.keptMs, most: Self.forgottenPerTurn)
-        guard interest.isEmpty, answers.isEmpty, behindCount == 0 else { return }
-        hasListeners = false
-        late.clear()
-        recent.forgetAll()
-        deliveredSeq = recent.lastSeq
-        deliveredCursor = recent.end
+        feed.interest.forget(leftBefore: nowMs - Self.keptMs, most: Self.forgottenPerTurn)
+        guard feed.interest.isEmpty, answers.isEmpty, behindCount == 0 else { return }
+        feed.hasSubscribers = false
+        feed.late.clear()
+        feed.recent.forgetAll()
+        deliveredSeq = feed.recent.lastSeq
+        deliveredCursor = feed.recent.end
     }
 }
 

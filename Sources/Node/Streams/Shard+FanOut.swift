@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -132,7 +133,7 @@ extension Shard {
     {
         // Delivery to many subscribers takes several turns, and the table's read rule may change in
         // between.
-        let everybody = unsafe reading(frame.pointee.table, .nobody)
+        let everybody = unsafe store.reading(frame.pointee.table, .nobody)
         streams.audience.currentIsForAll = unsafe everybody.covers(
             FramePool.key(frame), of: frame.pointee.owner)
         while budget > 0 {
@@ -192,7 +193,7 @@ extension Shard {
             unsafe transport.line(stream.pointee.connection).state == .open
         else { return }
         if !streams.audience.currentIsForAll {
-            let access = unsafe reading(frame.pointee.table, stream.pointee.credential.asker)
+            let access = unsafe store.reading(frame.pointee.table, stream.pointee.credential.asker)
             guard unsafe access.covers(FramePool.key(frame), of: frame.pointee.owner) else {
                 return
             }

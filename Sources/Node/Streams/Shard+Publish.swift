@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -10,188 +11,23 @@ import Wire
 /// after that change and before the next. So a subscriber takes every change that follows the
 /// answer, ignores those before it, and compares nothing.
 extension Shard {
-    /// The most time per turn for writing events of long values.
-    private static let lateWorkNs: UInt64 = 1_000_000
-    /// The most bytes that all copies of one event may have.
-    private static let copiedBytesMax = 32 << 20
-
-    /// Renders a change as text, if it has subscribers.
-    mutating func publish(_ change: Change) {
-        // Changes in the node's own tables are not published.
-        if change.table < ReservedTable.count { return }
-        let key = unsafe change.record.key
-        let hash = unsafe store.keyspace.hashing.hash(change.table, key)
-        let interest = unsafe streams.publisher.interest.interest(in: change.table, hash, key)
-        guard interest.isWanted else {
-            _ = streams.publisher.recent.passOver()
-            return
-        }
-        var text = eventText(change)
-        let spliced = store.keyspace.spliced
-        if change.kind == .updated, change.position == spliced.position,
-            change.record.kind.hasMembers
-        {
-            unsafe text.edits = spliced.splice.inserted
-            text.editedKind = change.record.kind
-        }
-        if change.kind == .updated, mustBeLate(change.record, text, hash),
-            unsafe streams.publisher.late.add(change.table, hash, key, change.position)
-        {
-            _ = streams.publisher.recent.passOver()
-            return
-        }
-        let skipped =
-            unsafe streams.publisher.late.isEmpty ? nil : streams.publisher.late.take(hash, key)
-        writeEvent(change, text, hash, interest, skipped: skipped.map { $0.skipped + 1 } ?? 0)
-    }
-
-    private mutating func eventText(_ change: Change) -> EventText {
-        store.learn(change.table)
-        return unsafe EventText(
-            change.kind, table: tableName(change.table), record: change.record,
-            owner: store.owners.name(of: change.record.owner.rawValue), version: change.version)
-    }
-
-    /// Whether an update is conflated with the next ones, instead of being rendered now.
-    private mutating func mustBeLate(_ record: Record, _ text: EventText, _ hash: UInt64) -> Bool {
-        if streams.publisher.recent.bytes > LateEvents.backlogBytesMax { return true }
-        if unsafe text.edits.count > LateEvents.editsBytesMax { return true }
-        // Changes alone would be of no use before the value that they change.
-        if text.detail == .withoutValue { return streams.publisher.late.contains(hash) }
-        return record.valueCount
-            >= (record.kind == .list ? LateEvents.collectionBytesMin : LateEvents.valueBytesMin)
-    }
-
-    /// Records an event. If it is long and can't be rendered now, it is recorded without text: its
-    /// subscribers then ask for the record, as slow ones do, and share one copy of it.
-    private mutating func writeEvent(
-        _ change: Change, _ text: EventText, _ hash: UInt64,
-        _ interest: InterestIndex.Interest, skipped: UInt32, mayWait: Bool = false
-    ) {
-        let key = unsafe change.record.key
-        var text = text
-        var textCount = 0
-        if change.kind == .updated, unsafe text.edits.isEmpty, change.record.mayBeLongText {
-            switch render(text, change.record, of: change.table, .exactLength, mayWait: mayWait) {
-            case .length(let count): textCount = count - LongEvent.count(0)
-            case .tooLong:
-                text.isTooLong = true
-                textCount = text.byteCount
-            case .later, .text: break
-            }
-        } else {
-            textCount = text.byteCount
-        }
-        if textCount > ReplyMemory.inlineBytesMax, !mayCopy(textCount, to: interest.shards, mayWait)
-        {
-            textCount = 0
-        }
-        let memory = unsafe streams.publisher.recent.append(
-            RecentChanges.Entry(
-                change.kind, stamp: change.stamp, position: change.position, hash: hash,
-                table: change.table, owner: change.record.owner, interest: interest.shards,
-                atNs: turn.startNs, keyCount: key.count, textCount: textCount, skipped: skipped))
-        var writer = unsafe ByteWriter(
-            memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
-        unsafe writer.write(key)
-        if textCount > 0 { return text.write(into: &writer) }
-        unsafe streams.publisher.interest.passOver(
-            change.table, hash, key, streams.publisher.recent.lastSeq)
-    }
-
-    /// Whether there is time and memory for the copies of a long event: one here, and for each
-    /// shard with subscribers a message and a frame.
-    private mutating func mayCopy(_ count: Int, to shards: ShardSet, _ mayWait: Bool) -> Bool {
-        let bytes = count * (1 + 2 * shards.count)
-        replyMemory.dropUnusedTexts(for: bytes)
-        guard bytes <= Self.copiedBytesMax, clientMemory.hasRoom(bytes),
-            streams.publisher.recent.bytes <= LateEvents.backlogBytesMax,
-            !mayWait || !replyMemory.hasMadeEnoughText()
-        else { return false }
-        replyMemory.countRendering(count)
-        return true
-    }
-
-    /// Renders the event of a record that has no `edits`, as a `LongEvent` if it is long.
-    private mutating func render(
-        _ text: EventText, _ record: Record, of table: TableNumber, _ wanted: Rendering,
-        mayWait: Bool
-    ) -> Rendered {
-        render(
-            text.isInitial ? .initialEvent : .event, record, of: table, wanted, mayWait: mayWait,
-            measure: { LongEvent.count(text.byteCount) },
-            write: { writer in LongEvent.write(into: &writer) { text.write(into: &$0) } })
-    }
-
-    // MARK: Events of long values
-
-    /// Writes the events of long values that changed, as far as their share of the time allows.
-    private mutating func writeLateEvents() {
-        guard !streams.publisher.late.isEmpty, streams.publisher.late.dueNs <= turn.startNs else {
-            return
-        }
-        let startNs = Clock.monotonicNs()
-        var nowNs = startNs
-        while nowNs &- startNs < Self.lateWorkNs, let late = streams.publisher.late.takeFirst() {
-            writeEvent(late, mayWait: false)
-            nowNs = Clock.monotonicNs()
-        }
-        streams.publisher.late.pause(from: nowNs, after: nowNs &- startNs)
-    }
-
-    /// Writes the pending events of a topic now. A catch-up answer already includes their
-    /// changes, so they must come before it.
-    private mutating func writeLateEvents(of topic: Topic) {
-        guard !streams.publisher.late.isEmpty else { return }
-        for hash in streams.publisher.late.covered(by: topic) {
-            if let late = streams.publisher.late.take(hash) { writeEvent(late, mayWait: true) }
-        }
-    }
-
-    private mutating func writeEvent(_ late: LateEvents.Late, mayWait: Bool) {
-        unsafe late.key.withUnsafeBytes { bytes in
-            let interest = unsafe streams.publisher.interest.interest(
-                in: late.table, late.hash, bytes)
-            // If the record is gone, its removal has produced a separate event.
-            guard interest.isWanted,
-                let record = unsafe store.keyspace.get(
-                    Key(late.table, bytes, hash: late.hash), at: turn.wallMs)
-            else { return }
-            guard interest.hasListeners else {
-                // Nobody is subscribed now, so the event is not rendered. A client that reconnects
-                // gets the current value instead.
-                let seq = streams.publisher.recent.passOver()
-                return unsafe streams.publisher.interest.passOver(late.table, late.hash, bytes, seq)
-            }
-            let change = Change(
-                kind: .updated, table: late.table, version: record.version, stamp: record.stamp,
-                position: late.position, record: record)
-            let text = eventText(change)
-            writeEvent(change, text, late.hash, interest, skipped: late.skipped, mayWait: mayWait)
-        }
-    }
-
-    mutating func tableName(_ table: TableNumber) -> UnsafeRawBufferPointer {
-        unsafe store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
-    }
-
     // MARK: Delivering
 
     /// Delivers the changes that have become safe: to this shard's own subscribers, and into the
     /// mailboxes of other shards.
     mutating func deliverChanges() {
-        guard streams.publisher.hasListeners else { return }
-        writeLateEvents()
+        guard store.feed.hasSubscribers else { return }
+        store.writeLateEvents()
         if streams.publisher.behindCount > 0 { catchUpOutlets() }
-        let limit = deliverable
+        let limit = store.deliverable
         var cursor = streams.publisher.deliveredCursor
         var answered = 0
         while true {
-            let change = streams.publisher.recent.look(&cursor)
+            let change = store.feed.recent.look(&cursor)
             // Changes that were numbered but not recorded count as delivered with the change before
             // them.
             streams.publisher.deliveredSeq =
-                change.map { $0.entry.seq - 1 } ?? streams.publisher.recent.lastSeq
+                change.map { $0.entry.seq - 1 } ?? store.feed.recent.lastSeq
             while answered < streams.publisher.answers.count,
                 streams.publisher.answers[answered].seq <= streams.publisher.deliveredSeq,
                 streams.publisher.answers[answered].position <= limit
@@ -206,23 +42,24 @@ extension Shard {
             }
             guard let change, change.entry.position <= limit else { break }
             deliver(change, at: cursor)
-            streams.publisher.recent.advance(&cursor, over: change)
+            store.feed.recent.advance(&cursor, over: change)
         }
         streams.publisher.deliveredCursor = cursor
         if answered > 0 { streams.publisher.answers.removeFirst(answered) }
-        streams.publisher.recent.trim(told: streams.publisher.deliveredSeq)
+        store.feed.recent.trim(told: streams.publisher.deliveredSeq)
         // Dropping a large change drops everything before it as well, which may include the change
         // at this cursor.
-        if !streams.publisher.recent.holds(streams.publisher.deliveredCursor) {
-            streams.publisher.deliveredCursor = streams.publisher.recent.start
+        if !store.feed.recent.holds(streams.publisher.deliveredCursor) {
+            streams.publisher.deliveredCursor = store.feed.recent.start
         }
-        streams.publisher.forget(at: turn.nowMs)
+        let place = unsafe storePlace
+        unsafe streams.publisher.forget(at: turn.nowMs, in: &place.pointee.feed)
     }
 
     /// Whether a queued answer is ready for delivery in the next turn.
     mutating func hasUndelivered() -> Bool {
         guard let first = streams.publisher.answers.first else { return false }
-        return first.position <= deliverable
+        return first.position <= store.deliverable
     }
 
     private mutating func deliver(_ change: RecentChanges.Look, at cursor: RecentChanges.Cursor) {
@@ -301,13 +138,13 @@ extension Shard {
 
     private mutating func catchUp(_ target: Int) {
         var cursor = streams.publisher.outlets[target].cursor
-        guard streams.publisher.recent.holds(cursor) else {
+        guard store.feed.recent.holds(cursor) else {
             // The subscribers on that shard restart from the current state.
             let message = Message.Lost()
             unsafe withUnsafeBytes(of: message) { unsafe postCopy($0, to: target) }
             return isCaughtUp(target)
         }
-        while let change = streams.publisher.recent.look(&cursor),
+        while let change = store.feed.recent.look(&cursor),
             change.entry.seq <= streams.publisher.deliveredSeq
         {
             answerWaiting(target, before: change.entry.seq)
@@ -315,7 +152,7 @@ extension Shard {
                 streams.publisher.outlets[target].cursor = cursor
                 return
             }
-            streams.publisher.recent.advance(&cursor, over: change)
+            store.feed.recent.advance(&cursor, over: change)
         }
         isCaughtUp(target)
     }
@@ -353,13 +190,13 @@ extension Shard {
     ) {
         let bit = shard % ShardSet.shardsMax
         if begins {
-            streams.publisher.hasListeners = true
-            streams.publisher.interest.add(topic, of: bit, after: streams.publisher.recent.lastSeq)
+            store.feed.hasSubscribers = true
+            store.feed.interest.add(topic, of: bit, after: store.feed.recent.lastSeq)
         } else {
             endWaiting(of: subscription, from: shard)
             // If two shards share a bit, it stays set: the other one may still have subscribers.
             let mayClear = unsafe isLast && state.pointee.shardCount <= ShardSet.shardsMax
-            streams.publisher.interest.remove(topic, of: bit, isLast: mayClear, at: turn.nowMs)
+            store.feed.interest.remove(topic, of: bit, isLast: mayClear, at: turn.nowMs)
         }
     }
 
@@ -380,12 +217,12 @@ extension Shard {
         from shard: Int
     ) {
         let topic = unsafe Topic(ask.table, isKey: ask.isKey, hash: ask.hash, bytes)
-        writeLateEvents(of: topic)
+        store.writeLateEvents(of: topic)
         var page = EventPage(
             EventPage.Head(
                 connection: ask.connection, stream: ask.stream, subscription: ask.subscription,
                 serial: ask.serial, from: UInt16(truncatingIfNeeded: number), missing: ask.missing,
-                isOfKey: ask.isOfKey, seq: streams.publisher.recent.lastSeq))
+                isOfKey: ask.isOfKey, seq: store.feed.recent.lastSeq))
         store.learn(ask.table)
         var last = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let hasRoom: Bool
@@ -415,10 +252,10 @@ extension Shard {
         if ask.isOfKey { unsafe last = unsafe bytes }
         let memory = unsafe page.finish(after: last, countedIn: clientMemory)
         // The request may have waited for memory until after the last subscriber had left.
-        streams.publisher.hasListeners = true
+        store.feed.hasSubscribers = true
         streams.publisher.answers.append(
             unsafe Publisher.Answer(
-                target: shard, seq: streams.publisher.recent.lastSeq,
+                target: shard, seq: store.feed.recent.lastSeq,
                 position: isAllSynced ? 0 : store.keyspace.position, memory: memory))
     }
 
@@ -436,7 +273,7 @@ extension Shard {
         let key = unsafe Key(topic.table, topic.bytes, hash: topic.hash)
         guard let record = store.keyspace.get(key, at: turn.wallMs) else {
             guard ask.missing == .stale else { return true }
-            let name = unsafe tableName(topic.table)
+            let name = unsafe store.tableName(topic.table)
             let version = store.keyspace.tombstoneVersion(of: key) ?? 0
             let text = unsafe EventText(gone: topic.bytes, table: name, version: version)
             unsafe page.add(
@@ -444,7 +281,7 @@ extension Shard {
             ) { text.write(into: &$0) }
             return true
         }
-        let access = reading(topic.table, ask.asker)
+        let access = store.reading(topic.table, ask.asker)
         guard access.covers(record) else {
             // If the client may see other users' records, a hidden record without an owner looks
             // absent.
@@ -459,11 +296,11 @@ extension Shard {
         _ record: Record, of table: TableNumber, isInitial: Bool, _ page: inout EventPage
     ) -> Bool {
         var text = unsafe EventText(
-            .updated, table: tableName(table), record: record,
+            .updated, table: store.tableName(table), record: record,
             owner: store.owners.name(of: record.owner.rawValue), version: record.version,
             isInitial: isInitial)
         let count: Int
-        switch render(text, record, of: table, .text, mayWait: true) {
+        switch store.render(text, record, of: table, .text, mayWait: true) {
         case .later: return false
         case .text(let event):
             unsafe page.add(record.key, seq: page.head.seq, event)
@@ -482,7 +319,7 @@ extension Shard {
     private mutating func addRecords(
         _ topic: Topic, _ ask: Message.Ask, after: UnsafeRawBufferPointer, _ page: inout EventPage
     ) -> UnsafeRawBufferPointer? {
-        let access = reading(topic.table, ask.asker)
+        let access = store.reading(topic.table, ask.asker)
         var scan = unsafe store.keyspace.list(
             topic.table, prefix: topic.bytes, after: after, steps: ListingPage.stepsMax)
         var last = unsafe after
@@ -506,14 +343,14 @@ extension Shard {
     private mutating func addMissed(
         _ topic: Topic, _ ask: Message.Ask, _ page: inout EventPage
     ) -> Bool {
-        guard let since = streams.publisher.interest.since(topic), since <= ask.seq,
-            var cursor = streams.publisher.recent.cursor(after: ask.seq)
+        guard let since = store.feed.interest.since(topic), since <= ask.seq,
+            var cursor = store.feed.recent.cursor(after: ask.seq)
         else {
             page.head.isForgotten = true
             return true
         }
-        let access = reading(topic.table, ask.asker)
-        while let change = streams.publisher.recent.look(&cursor) {
+        let access = store.reading(topic.table, ask.asker)
+        while let change = store.feed.recent.look(&cursor) {
             if page.isFull {
                 page.head.isLast = false
                 return true
@@ -527,9 +364,9 @@ extension Shard {
                 return true
             }
             page.head.seq = change.entry.seq
-            streams.publisher.recent.advance(&cursor, over: change)
+            store.feed.recent.advance(&cursor, over: change)
         }
-        page.head.seq = streams.publisher.recent.lastSeq
+        page.head.seq = store.feed.recent.lastSeq
         return true
     }
 
@@ -551,29 +388,5 @@ extension Shard {
         guard let event else { return false }
         unsafe page.add(change.key, seq: change.entry.seq, event)
         return true
-    }
-}
-
-/// The data line of a long event. Each stream sends a part of it.
-enum LongEvent {
-    private static let chunkEnd = 2
-
-    static func count(_ text: Int) -> Int { text + EventStream.dataOverhead + chunkEnd }
-
-    static func write(into writer: inout ByteWriter, _ text: (inout ByteWriter) -> Void) {
-        writer.write("data: ")
-        text(&writer)
-        writer.write("\n\n")
-        HTTPChunkWriter.tail(into: &writer)
-    }
-
-    /// The part that a stream of Server-Sent Events sends.
-    static func data(_ count: Int, isChunk: Bool) -> Range<Int> {
-        0..<(isChunk ? count : count - chunkEnd)
-    }
-
-    /// The part that a WebSocket message contains.
-    static func json(_ count: Int) -> Range<Int> {
-        Frame.dataPrefix..<(count - Frame.dataSuffix - chunkEnd)
     }
 }

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Glibc
 import Keyspace
@@ -273,8 +274,8 @@ extension Shard {
             unsafe sendLagged(number, UInt64(frame.pointee.skipped))
         }
         if !isShared, unsafe FramePool.text(frame).count > Self.copiedDataMax {
-            let start = unsafe Int(frame.pointee.dataStart) + Frame.dataPrefix
-            let end = unsafe Int(frame.pointee.dataEnd) - Frame.dataSuffix
+            let start = unsafe Int(frame.pointee.dataStart) + LongEvent.dataPrefix
+            let end = unsafe Int(frame.pointee.dataEnd) - LongEvent.dataSuffix
             return unsafe sendMessage(
                 number, frame, start..<end, withID: stream.pointee.flags.contains(.isCurrent))
         }

@@ -1,3 +1,4 @@
+import Storage
 import Glibc
 import Keyspace
 import Machine
@@ -109,7 +110,7 @@ extension Shard {
         for topic in wanted {
             guard topic.isKey else { return Stream.spansShards }
             let shard: Int = unsafe topic.bytes.withUnsafeBytes { bytes in
-                unsafe self.shard(of: bytes, in: topic.table)
+                unsafe self.store.shard(of: bytes, in: topic.table)
             }
             if let found, found != shard { return Stream.spansShards }
             found = shard
@@ -176,7 +177,7 @@ extension Shard {
             if !wanted.isKey || resume != nil {
                 let catchUp = CatchUp(missing, shards: shards)
                 if wanted.isKey {
-                    let own = unsafe shard(of: bytes, in: wanted.table)
+                    let own = unsafe store.shard(of: bytes, in: wanted.table)
                     for other in 0..<shards where other != own {
                         catchUp.parts[other].state = .live
                     }
@@ -196,7 +197,7 @@ extension Shard {
         of listener: UInt32, _ topic: Topic, begins: Bool, isLast: Bool
     ) {
         if topic.isKey {
-            let owner = unsafe shard(of: topic.bytes, in: topic.table)
+            let owner = unsafe store.shard(of: topic.bytes, in: topic.table)
             return informOwner(owner, of: listener, topic, begins: begins, isLast: isLast)
         }
         for owner in unsafe 0..<state.pointee.shardCount {
@@ -493,7 +494,7 @@ extension Shard {
             var listener = unsafe stream.pointee.firstSubscription
             while listener != TopicIndex.none {
                 let table = streams.audience.topics.topic(of: listener).table
-                if rules(of: table).read != .open { isClosed = true }
+                if store.rules(of: table).read != .open { isClosed = true }
                 listener = unsafe streams.audience.topics.subscription(listener).pointee
                     .nextOfStream
             }

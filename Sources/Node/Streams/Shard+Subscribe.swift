@@ -1,3 +1,4 @@
+import Storage
 import Identity
 import Keyspace
 import Machine
@@ -211,8 +212,8 @@ extension Shard {
                 unsafe own
                 ?? topic.table.withUnsafeBytes { name in unsafe awaitedTable(name, from: network) }
             guard let table = number else { return (nil, listener) }
-            if rules(of: table).read != .open {
-                let access = reading(table, listener.credential.asker)
+            if store.rules(of: table).read != .open {
+                let access = store.reading(table, listener.credential.asker)
                 let isAdmitted = unsafe topic.bytes.withUnsafeBytes {
                     unsafe topic.isKey ? access.admits($0) : access.admits(prefix: $0)
                 }
@@ -222,7 +223,8 @@ extension Shard {
                         ? Refusal(
                             status: .forbidden,
                             sentence: ErrorText(
-                                Self.mayNotRead(rules(of: table), listener.credential.asker)))
+                                Store.mayNotRead(store.rules(of: table), listener.credential.asker))
+                        )
                         : Refusal(
                             status: .unauthorized,
                             sentence: tokenRefusal(request, query.accessToken))
@@ -274,13 +276,13 @@ extension Shard {
             let table = unsafe store.registry.number(
                 listenedTo: path.table, updating: &store.tables)
         else {
-            if isInCluster { return countInCluster(line, shape, path, work.asker) }
+            if store.isInCluster { return countInCluster(line, shape, path, work.asker) }
             return replyOutcome(line, shape, Outcome(status: .ok, body: .count(0)))
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
         addLocalRights(&work, line, request)
-        if isInCluster { return countInCluster(line, shape, path, work.asker) }
+        if store.isInCluster { return countInCluster(line, shape, path, work.asker) }
         switch submit(work, ticket: { $0.awaitAnswer(line, shape) }) {
         case .done(let outcome): replyOutcome(line, shape, outcome)
         case .pending: break

@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 
 /// Live updates: the changes that this shard publishes, and the subscribers on its connections.
@@ -6,9 +7,9 @@ struct Streams: ~Copyable {
     var audience: Audience
     var shedding: Shedding? = nil
 
-    init(_ start: ShardStart) {
+    init(_ start: ShardStart, _ feed: borrowing ChangeFeed) {
         let hashing = KeyHash(seed: start.keyspace.seed)
-        publisher = unsafe Publisher(hashing: hashing, shards: start.state.pointee.shardCount)
+        publisher = unsafe Publisher(feed, shards: start.state.pointee.shardCount)
         audience = Audience(
             hashing: hashing, origin: start.eventOrigin, streamsMax: start.slotCount,
             seed: start.keyspace.seed &+ UInt64(start.number))

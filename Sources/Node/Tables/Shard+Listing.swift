@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Compression
 import Glibc
@@ -36,7 +37,7 @@ extension Shard {
                 pages: Array(repeating: ListingPage(), count: shards),
                 isAsked: Array(repeating: false, count: shards),
                 isCompressible: question == nil
-                    && rules(of: table).showsOnlyPublic(to: credential.asker),
+                    && store.rules(of: table).showsOnlyPublic(to: credential.asker),
                 question: question))
         if case .webSocket(let session) = line.session {
             unsafe session.pointee.listing = unsafe listing
@@ -441,7 +442,7 @@ extension Shard {
             replyMemory.callForRoom()
             return nil
         }
-        let access = reading(table, asker)
+        let access = store.reading(table, asker)
         var page = ListingPage()
         page.tableCount = store.keyspace.count(of: table)
         var scan = unsafe store.keyspace.list(
@@ -475,7 +476,7 @@ extension Shard {
         var textCount = keyCount + (withRecords ? 1 : 0)
         var long: SharedBytes? = nil
         if withRecords {
-            switch render(
+            switch store.render(
                 .record, record, of: table, .text, mayWait: true,
                 measure: { unsafe RecordText.byteCount(record, owner: owner) },
                 write: { unsafe RecordText.write(record, owner: owner, into: &$0) })

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -68,9 +69,9 @@ extension Shard {
         }
         work.consistency = consistency
         work.needsSync = consistency == .strong && kind == .store
-        guard let table = unsafe table(name, for: work.asker, writes: kind == .store) else {
+        guard let table = unsafe store.table(name, for: work.asker, writes: kind == .store) else {
             return unsafe kind == .store
-                ? replyOutcome(line, shape, tableRefusal(name, work.asker))
+                ? replyOutcome(line, shape, store.tableRefusal(name, work.asker))
                 : replyError(line, shape, .notFound, .noSuchTable)
         }
         work.table = table
@@ -102,7 +103,7 @@ extension Shard {
             to: ManyKeysRequest(
                 kind: kind,
                 ticket: awaitAnswer(
-                    line, isInCluster && kind == .store ? shape.union(.withToken) : shape),
+                    line, store.isInCluster && kind == .store ? shape.union(.withToken) : shape),
                 work: work, body: body,
                 scratch: room, walk: walk,
                 overridden: walk.overridden(count: keyCount, hashing: store.keyspace.hashing),
@@ -205,10 +206,10 @@ extension Shard {
         if unsafe keysRequest.pointee.kind == .store {
             work.kind = unsafe keysRequest.pointee.isChecking ? .check : .put
             unsafe work.value = unsafe item.value
-            if unsafe item.value.count > settings.valueBytesMax {
+            if unsafe item.value.count > store.limits.valueBytesMax {
                 unsafe keysRequest.pointee.refusal = (
                     .contentTooLarge,
-                    ErrorText.valueTooLong(item.value.count, max: settings.valueBytesMax).body
+                    ErrorText.valueTooLong(item.value.count, max: store.limits.valueBytesMax).body
                 )
                 return true
             }
@@ -216,9 +217,9 @@ extension Shard {
         unsafe work.key = unsafe item.key
         work.hash = unsafe store.keyspace.hashing.hash(work.table, work.key)
         let slot = unsafe keysRequest.pointee.window.count
-        let target = unsafe shard(of: work.key, in: work.table)
+        let target = unsafe store.shard(of: work.key, in: work.table)
         guard mail.pending.hasFreeForRequest else { return false }
-        if isInCluster, needsAgreement(work) {
+        if store.isInCluster, needsAgreement(work) {
             unsafe keysRequest.pointee.window.append(LongText(text(keysRequest, work.key)))
             unsafe keysRequest.pointee.inFlight += 1
             let ticket = unsafe mail.pending.ticket(for: .manyKeys(keysRequest, slot: UInt32(slot)))
@@ -356,7 +357,7 @@ extension Shard {
             unsafe keysRequest.pointee.answer.append(UInt8(ascii: "}"))
         }
         // The reply reveals this shard's own writes, which may still wait for the disk.
-        if unsafe keysRequest.pointee.work.needsSync { syncBeforeRevealing() }
+        if unsafe keysRequest.pointee.work.needsSync { store.syncBeforeRevealing() }
         if unsafe store.commitPoint.mustDelay(keysRequest.pointee.position) {
             unsafe delayAnswer(
                 status, keysRequest.pointee.answer, revealing: keysRequest.pointee.position,

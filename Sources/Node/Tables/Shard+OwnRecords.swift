@@ -1,3 +1,4 @@
+import Storage
 import Identity
 import Keyspace
 import Machine
@@ -48,7 +49,7 @@ extension Shard {
         case .put: work.kind = .put
         default: work.kind = .delete
         }
-        let shape = isInCluster && work.kind != .get ? shape.union(.withToken) : shape
+        let shape = store.isInCluster && work.kind != .get ? shape.union(.withToken) : shape
         guard let user = tenant(line, request, shape, &work) else { return }
         unsafe work.ifMatch = unsafe request.field(.ifMatch)
         unsafe work.ifNoneMatch = unsafe request.field(.ifNoneMatch)
@@ -94,8 +95,8 @@ extension Shard {
         }
         unsafe work.value = unsafe request.body
         let count = unsafe work.value.count
-        if count > settings.valueBytesMax {
-            return (.contentTooLarge, .valueTooLong(count, max: settings.valueBytesMax))
+        if count > store.limits.valueBytesMax {
+            return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
         if let type = unsafe request.field(.contentType) {
             guard let number = unsafe store.contentTypes.number(of: type, for: work.asker) else {

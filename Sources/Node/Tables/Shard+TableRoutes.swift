@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -9,7 +10,7 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath,
         withRecords: Bool
     ) {
-        let table = unsafe table(path.table, adding: false)
+        let table = unsafe store.table(path.table, adding: false)
         listTable(line, request, shape, table, withRecords: withRecords)
     }
 
@@ -33,12 +34,12 @@ extension Shard {
             if isOwn { countUse(by: asker, isServed: false) }
             replyError(line, shape, .badRequest, ErrorText(sentence))
         case .query(let query):
-            if let table, unsafe !reading(table, asker).admits(prefix: query.prefix) {
+            if let table, unsafe !store.reading(table, asker).admits(prefix: query.prefix) {
                 if isOwn { countUse(by: asker, isServed: false) }
                 return asker.isSignedIn
                     ? replyError(
                         line, shape, .forbidden,
-                        ErrorText(Self.mayNotRead(rules(of: table), asker)))
+                        ErrorText(Store.mayNotRead(store.rules(of: table), asker)))
                     : replyError(line, shape, .unauthorized, tokenRefusal(request))
             }
             if isOwn { countUse(by: asker, isServed: true) }
@@ -53,7 +54,7 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
         guard request.method == .put else {
-            guard let table = unsafe table(path.table, adding: false) else {
+            guard let table = unsafe store.table(path.table, adding: false) else {
                 return replyError(line, shape, .notFound, .noSuchTable)
             }
             return replySettings(line, shape, table)
@@ -62,7 +63,7 @@ extension Shard {
         case .refused(let refusal):
             replyError(line, shape, .badRequest, unsafe refusal.sentence(in: request.body))
         case .settings(let settings):
-            guard let table = unsafe table(path.table, adding: true) else {
+            guard let table = unsafe store.table(path.table, adding: true) else {
                 return replyError(line, shape, .insufficientStorage, .tooManyTables)
             }
             storeSettings(line, shape, table, settings)
@@ -93,7 +94,7 @@ extension Shard {
         unsafe TableSettingsBody.write(
             store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0),
             rules: store.tables[table].rules,
-            consistency: consistency(of: table), into: &writer)
+            consistency: store.consistency(of: table), into: &writer)
         unsafe replyJSON(line, shape, UnsafeRawBufferPointer(writer.written))
     }
 }

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Compression
 import Glibc
@@ -31,7 +32,7 @@ extension Shard {
             }
             if unsafe state.pointee.shardCount > 1 { rememberCaller(Credential(), of: request) }
         }
-        if isInCluster, work.kind != .get { shape.insert(.withToken) }
+        if store.isInCluster, work.kind != .get { shape.insert(.withToken) }
         guard let consistency = request.consistency else {
             return replyError(line, shape, .badRequest, .badConsistency)
         }
@@ -39,13 +40,14 @@ extension Shard {
         if let refusal = prepare(&work, request) {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
-        guard let table = unsafe table(path.table, for: work.asker, writes: work.kind == .put)
+        guard let table = unsafe store.table(path.table, for: work.asker, writes: work.kind == .put)
         else {
             if work.kind != .put, needsAgreement(nil, consistency, isRead: work.kind == .get) {
                 return unsafe propose(work, inUnknown: path.table, line, shape)
             }
             return unsafe replyOutcome(
-                line, shape, work.kind == .put ? tableRefusal(path.table, work.asker) : .keyNotFound
+                line, shape,
+                work.kind == .put ? store.tableRefusal(path.table, work.asker) : .keyNotFound
             )
         }
         // The fast path does not count requests, so it is off when `--rate` applies to all of them.
@@ -111,8 +113,8 @@ extension Shard {
             }
         }
         let count = unsafe work.value.count
-        if count > settings.valueBytesMax {
-            return (.contentTooLarge, .valueTooLong(count, max: settings.valueBytesMax))
+        if count > store.limits.valueBytesMax {
+            return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
         return nil
     }
@@ -140,8 +142,11 @@ extension Shard {
         var outcome = outcome(of: work)
         outcome.table = work.table
         if work.needsSync { outcome.needsSync = true }
-        if settings.quota != nil, work.kind != .get {
-            outcome.extras.quotaOwner = work.asker.principal.rawValue
+        if work.kind != .get {
+            announceChanges()
+            if store.limits.quota != nil {
+                outcome.extras.quotaOwner = work.asker.principal.rawValue
+            }
         }
         if work.form == .value { showValue(&outcome, of: work) }
         if outcome.recordShown?.1.mayBeLongText == true { render(&outcome, of: work) }
@@ -159,7 +164,7 @@ extension Shard {
             if let refusal = readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
                 return refusal
             }
-            let count = unsafe streams.publisher.interest.listeners(
+            let count = unsafe store.feed.interest.listeners(
                 of: work.table, work.hash, work.key)
             return Outcome(status: .ok, body: .count(count + work.subscribersElsewhere))
         }
@@ -173,7 +178,7 @@ extension Shard {
         }
         let record = store.keyspace.get(key, at: turn.wallMs)
         if let refusal = refusal(work, record) { return refusal }
-        if isHeldBack(work.asker), work.kind == .put || work.kind == .patch, !work.isDraft {
+        if store.isHeldBack(work.asker), work.kind == .put || work.kind == .patch, !work.isDraft {
             var outcome = Outcome.error(
                 .serviceUnavailable, "You write faster than snapshots shorten the log: try again")
             outcome.extras.retryAfterS = 1
@@ -181,7 +186,7 @@ extension Shard {
         }
         var command = unsafe Command(
             .put, key, by: work.asker.principal,
-            reach: writing(work.table, work.asker).reach(at: work.key),
+            reach: store.writing(work.table, work.asker).reach(at: work.key),
             value: work.form == .record
                 ? Value(.json, work.value)
                 : Value(.bytes, work.value, contentType: work.contentType))
@@ -211,7 +216,7 @@ extension Shard {
         // Non-public data is never compressed. The compressed length would reveal how much of it
         // matches data that an attacker has placed beside it.
         let isCompressible =
-            record.valueCount >= ReplyMemory.inlineBytesMax && shows(record, to: .nobody)
+            record.valueCount >= ReplyMemory.inlineBytesMax && store.shows(record, to: .nobody)
         if let field = unsafe work.ifNoneMatch {
             guard
                 let matches = unsafe EntityTag.matches(
@@ -237,7 +242,7 @@ extension Shard {
     /// Why the client may not read the key; nil if it may.
     @inline(__always)
     private mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        let access = reading(work.table, work.asker)
+        let access = store.reading(work.table, work.asker)
         if access.reach == .all { return nil }
         let isOpen = record.map { access.covers($0) } ?? (unsafe access.admits(work.key))
         return isOpen ? nil : unseen(work, record)
@@ -245,7 +250,7 @@ extension Shard {
 
     @inline(never)
     private mutating func unseen(_ work: TableWork, _ record: Record?) -> Outcome {
-        let rules = rules(of: work.table)
+        let rules = store.rules(of: work.table)
         if rules.read == .open {
             return .error(
                 work.asker.isSignedIn ? .forbidden : .unauthorized,
@@ -258,7 +263,7 @@ extension Shard {
                 "This table is not public: send Authorization: Bearer TOKEN, from POST /auth/NAME or, if its rule is granted, one whose read list names the key"
             )
         }
-        return .error(.forbidden, Self.mayNotRead(rules, work.asker))
+        return .error(.forbidden, Store.mayNotRead(rules, work.asker))
     }
 
     private static var notOwner: StaticString {
@@ -274,9 +279,9 @@ extension Shard {
 
     /// Why a write is refused: first because of the record's owner, then because of a precondition.
     private mutating func refusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        let access = writing(work.table, work.asker)
+        let access = store.writing(work.table, work.asker)
         guard unsafe access.admits(work.key) else {
-            return .error(.forbidden, Self.mayNotWrite(rules(of: work.table), work.asker))
+            return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.asker))
         }
         if let record, !access.covers(record) { return .error(.unauthorized, Self.notOwner) }
         if let field = unsafe work.ifMatch {
@@ -310,7 +315,7 @@ extension Shard {
 
     /// The reply contains the present record if the client may read it.
     private mutating func preconditionFailed(_ work: TableWork, _ record: Record) -> Outcome {
-        guard shows(record, to: work.asker) else {
+        guard store.shows(record, to: work.asker) else {
             return .error(.preconditionFailed, "The record does not meet the precondition")
         }
         return .record(.preconditionFailed, record)
@@ -331,7 +336,7 @@ extension Shard {
         defer { unsafe room.deallocate() }
         switch unsafe JSONMergePatch.apply(patch, to: record.value, into: room) {
         case .merged(let count):
-            guard count <= settings.valueBytesMax else {
+            guard count <= store.limits.valueBytesMax else {
                 return .error(
                     .contentTooLarge, "The patched value would be longer than --max-value allows")
             }
@@ -351,7 +356,7 @@ extension Shard {
     }
 
     mutating func outcome(of command: borrowing Command) -> Outcome {
-        let reply = change(command)
+        let reply = store.change(command)
         switch reply.status {
         case .created, .updated, .found:
             guard let record = reply.record else { return .keyNotFound }
@@ -380,7 +385,7 @@ extension Shard {
         case .tooLarge, .grownTooLarge:
             return .error(
                 .contentTooLarge, "The key or the value is too long: --max-value has the limit")
-        case .unwritable: return logRefusal
+        case .unwritable: return store.logRefusal
         }
     }
 

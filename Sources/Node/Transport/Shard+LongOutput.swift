@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Compression
 import Keyspace
@@ -176,21 +177,13 @@ extension Shard {
 
     // MARK: Texts of records
 
-    mutating func textName(
-        _ form: SharedTexts.Form, _ record: Record, of table: TableNumber
-    ) -> SharedTexts.Name {
-        unsafe SharedTexts.Name(
-            form: form, table: table, hash: store.keyspace.hashing.hash(table, record.key),
-            stamp: record.revision)
-    }
-
     /// The JSON of an outcome's record; nil if it fits a message or a block. `carryOut` has checked
     /// the memory for it.
     mutating func sharedText(_ outcome: Outcome, count: Int) -> SharedBytes? {
         guard count > ReplyMemory.inlineBytesMax, let (form, record) = outcome.recordShown else {
             return nil
         }
-        let (name, owners) = (textName(form, record, of: outcome.table), store.owners)
+        let (name, owners) = (store.textName(form, record, of: outcome.table), store.owners)
         return replyMemory.sharedText(name, count: count, isNeeded: true) {
             outcome.writeBody(owners, into: &$0)
         }

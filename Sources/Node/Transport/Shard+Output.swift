@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Glibc
 import Machine
@@ -142,7 +143,7 @@ extension Shard {
         var turns = transport.dirty.count
         while turns > 0, let index = transport.dirty.popFirst() {
             turns -= 1
-            continueSync()
+            store.continueSync()
             let line = transport.line(index)
             line.flags.remove(.dirty)
             if !isDue, mayWaitForOthers(line) {

@@ -1,96 +1,10 @@
+import Storage
 import Buffers
 import Keyspace
 import Wire
 
-/// The one way to render a long record: for a reply, a listing or an event.
-///
-/// The cost follows the stored value, and a short request can ask for it again and again. So a turn
-/// renders only so much, lengths and texts are cached, and a text that would take too long, or could
-/// never fit client memory, is refused.
+/// Renders the long records of outcomes, within the limits of `Store.render`.
 extension Shard {
-    enum Rendering {
-        /// The length of the text, which may come from a cache.
-        case lengthOnly
-        /// The length of a text that the caller writes at once.
-        case exactLength
-        /// The text in shared memory, unless it is short.
-        case text
-    }
-
-    enum Rendered {
-        case length(Int)
-        case text(SharedBytes)
-        /// The record can only be shown without its value.
-        case tooLong
-        /// Client memory is full, or this turn has rendered enough.
-        case later
-    }
-
-    /// Bounds on what is converted to JSON in one step. Base64 of the longest value always passes.
-    private static var convertedBytesMax: Int { 16 << 20 }
-    private static var membersMax: Int { 100_000 }
-    private static var elementsMax: Int { 500_000 }
-
-    /// `measure` returns the length of the text, and `write` writes it.
-    mutating func render(
-        _ form: SharedTexts.Form, _ record: Record, of table: TableNumber, _ wanted: Rendering,
-        mayWait: Bool, measure: () -> Int, write: (inout ByteWriter) -> Void
-    ) -> Rendered {
-        guard record.mayBeLongText else { return .length(measure()) }
-        let name = textName(form, record, of: table)
-        if wanted != .exactLength, let text = replyMemory.texts.find(name) {
-            return wanted == .text ? .text(text) : .length(text.count)
-        }
-        if hasTooManyParts(record) { return .tooLong }
-        let isCopied = record.kind == .json || (form == .value && record.kind == .bytes)
-        let most = textBytesMax(isCopied: isCopied)
-        if let count = replyMemory.texts.length(of: name) {
-            if count > most { return .tooLong }
-            if wanted == .lengthOnly { return .length(count) }
-            if wanted == .text, !hasRoom(forText: count) { return .later }
-        }
-        if !isCopied, record.valueCount > ReplyMemory.inlineBytesMax {
-            if mayWait, replyMemory.hasMadeEnoughText() { return .later }
-            replyMemory.countRendering(record.valueCount)
-        } else if wanted == .text, mayWait, replyMemory.hasMadeEnoughText() {
-            return .later
-        }
-        let count = measure()
-        replyMemory.texts.note(length: count, of: name)
-        if count > most { return .tooLong }
-        guard wanted == .text, count > ReplyMemory.inlineBytesMax else { return .length(count) }
-        return replyMemory.sharedText(name, count: count, write).map { .text($0) } ?? .later
-    }
-
-    /// A text that needs nearly all client memory would wait for ever.
-    private func textBytesMax(isCopied: Bool) -> Int {
-        let fitting = clientMemory.bytesMax / 10 * 9
-        return isCopied
-            ? fitting : min(fitting, max(Self.convertedBytesMax, 2 * settings.valueBytesMax))
-    }
-
-    /// Whether a list or a collection is too large even to be measured.
-    private func hasTooManyParts(_ record: Record) -> Bool {
-        if record.kind.isString { return false }
-        let most = textBytesMax(isCopied: false)
-        if record.kind == .list {
-            let list = unsafe ListForm(record.value)
-            return list.count > Self.elementsMax || list.used > most
-        }
-        let members = unsafe Members(record.value)
-        return members.count > Self.membersMax || members.bytes > most
-    }
-
-    private mutating func hasRoom(forText count: Int) -> Bool {
-        guard count > ReplyMemory.inlineBytesMax else { return true }
-        replyMemory.dropUnusedTexts(for: count)
-        if clientMemory.hasRoom(count) { return true }
-        replyMemory.callForRoom()
-        return false
-    }
-
-    // MARK: Outcomes
-
     /// Measures the long record of an outcome. If the work has changed nothing, this also makes the
     /// text, or postpones the work.
     @inline(never)
@@ -99,7 +13,7 @@ extension Shard {
         let isRead = work.kind == .get || outcome.status == .preconditionFailed
         let mayWait = isRead && !work.isDraft
         let (shown, owners) = (outcome, store.owners)
-        switch render(
+        switch store.render(
             form, record, of: work.table,
             work.isHead ? .lengthOnly : mayWait ? .text : .exactLength, mayWait: mayWait,
             measure: { shown.bodyCount(owners) }, write: { shown.writeBody(owners, into: &$0) })
@@ -121,18 +35,10 @@ extension Shard {
     /// Whether a PATCH can run now. It reads the whole value, and its reply can't be refused once
     /// the write has happened.
     mutating func mayPatch(_ record: Record, _ work: TableWork) -> Bool {
-        guard record.mayBeLongText, !hasTooManyParts(record) else { return true }
+        guard record.mayBeLongText, !store.hasTooManyParts(record) else { return true }
         if !work.isDraft, replyMemory.hasMadeEnoughText() { return false }
         let count = unsafe record.valueCount + work.value.count
-        return hasRoom(forText: min(count, textBytesMax(isCopied: record.kind == .json)))
-    }
-}
-
-extension Record {
-    /// Whether the JSON may be too long for a message. The longest escape, `\u0000`, has six bytes.
-    @inline(__always)
-    var mayBeLongText: Bool {
-        valueCount > ReplyMemory.inlineBytesMax / 6
-            && (kind != .json || valueCount > ReplyMemory.inlineBytesMax)
+        return store.hasRoom(
+            forText: min(count, store.textBytesMax(isCopied: record.kind == .json)))
     }
 }

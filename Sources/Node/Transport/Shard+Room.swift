@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -135,7 +136,7 @@ extension Shard {
     mutating func reserveBody(_ bytes: Int, for holder: Holder?) -> Bool {
         guard let holder else { return reserveBody(bytes) }
         // A buffer grows by doubling. The longest value must fit even if the budget is small.
-        let oneBodyMax = 2 * (settings.valueBytesMax + 64 * 1024)
+        let oneBodyMax = 2 * (store.limits.valueBytesMax + 64 * 1024)
         let shares = unsafe state.pointee.bodyShares
         let isWithinShare = shares.withLock {
             $0.take(bytes, for: holder.number, ignoresShare: $0.count + bytes <= oneBodyMax)

@@ -66,6 +66,8 @@ import Synchronization
     /// The listening sockets of the shard that accepts: the main one, and the one for RESP alone.
     let listenerFDs: UnsafeMutablePointer<Int32>
     var acceptRetryMs: UInt64? = nil
+    /// The shard accepts no more connections and requests.
+    var isDraining = false
     /// When the next check for stalled connections is due.
     var stalledCheckMs: UInt64 = 0
 

@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -42,9 +43,9 @@ extension Shard {
         listener.network = network
         listener.credential = unsafe session.pointee.credential
         let asker = listener.credential.asker(atMs: turn.wallMs)
-        listener.needsToken = rules(of: table).read != .open
+        listener.needsToken = store.rules(of: table).read != .open
         let wanted = topics(of: request, in: table)
-        let access = reading(table, asker)
+        let access = store.reading(table, asker)
         let isAdmitted = wanted.allSatisfy { topic in
             unsafe topic.bytes.withUnsafeBytes {
                 unsafe topic.isKey ? access.admits($0) : access.admits(prefix: $0)

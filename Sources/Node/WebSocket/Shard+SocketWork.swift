@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -73,20 +74,21 @@ extension Shard {
             }
             work.kind = request.operation == .put ? .put : .delete
         }
-        if unsafe request.value.count > settings.valueBytesMax {
+        if unsafe request.value.count > store.limits.valueBytesMax {
             return unsafe sendError(
                 line, id: request.id, .contentTooLarge,
-                .valueTooLong(request.value.count, max: settings.valueBytesMax))
+                .valueTooLong(request.value.count, max: store.limits.valueBytesMax))
         }
         unsafe work.value = unsafe request.value
         work.ttlMs = request.ttlMs
         unsafe work.ifMatch = unsafe request.ifMatch
         unsafe work.ifNoneMatch = unsafe request.ifNoneMatch
-        guard let table = unsafe table(request.table, for: asker, writes: work.kind == .put) else {
+        guard let table = unsafe store.table(request.table, for: asker, writes: work.kind == .put)
+        else {
             if work.kind != .put, unsafe confirmsAbsence(line, session, request) { return }
             return unsafe send(
                 line, request.id,
-                work.kind == .put ? tableRefusal(request.table, asker) : .keyNotFound)
+                work.kind == .put ? store.tableRefusal(request.table, asker) : .keyNotFound)
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
@@ -116,7 +118,7 @@ extension Shard {
             request.operation == .keys
             ? .error(.notFound, ErrorText.noSuchTableSentence) : .keyNotFound
         let answer = { (shard: inout Shard, isAgreed: Bool) in
-            let table = unsafe name.withUnsafeBytes { unsafe shard.table($0, adding: false) }
+            let table = unsafe name.withUnsafeBytes { unsafe shard.store.table($0, adding: false) }
             let why: StaticString =
                 isAgreed ? "The table is new, and nothing was changed: try again" : Self.noMajority
             shard.sendAnswer(
@@ -131,11 +133,11 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ request: SocketRequest, _ work: TableWork
     ) {
-        guard let table = unsafe table(request.table, adding: false) else {
+        guard let table = unsafe store.table(request.table, adding: false) else {
             if unsafe confirmsAbsence(line, session, request) { return }
             return unsafe sendError(line, id: request.id, .notFound, .noSuchTable)
         }
-        if unsafe !reading(table, work.asker).admits(prefix: request.prefix) {
+        if unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
             return unsafe sendRefusal(line, session, request.id, table, work.asker)
         }
         var query = ListQuery()
@@ -189,7 +191,7 @@ extension Shard {
             return unsafe sendError(line, id: id, .unauthorized, session.pointee.tokenRefusal)
         }
         unsafe sendError(
-            line, id: id, .forbidden, ErrorText(Self.mayNotRead(rules(of: table), asker)))
+            line, id: id, .forbidden, ErrorText(Store.mayNotRead(store.rules(of: table), asker)))
     }
 
     // MARK: Operations in flight

@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -38,7 +39,7 @@ extension Shard {
     {
         repeat {
             guard let record = unsafe hashWithExpired(words[1], table),
-                expireFields(of: record) == .more
+                store.expireFields(of: record) == .more
             else { return }
         } while facts.waitsForFieldExpiry
         for place in 2..<words.count {
@@ -46,7 +47,7 @@ extension Shard {
             if let field = unsafe Members(record.value).find(words[place]),
                 field.isExpired(at: turn.wallMs)
             {
-                _ = expire([field], of: record)
+                _ = store.expire([field], of: record)
             }
         }
     }

@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -13,13 +14,13 @@ extension Shard {
     ) -> Bool {
         let keys = facts.keys(words)
         guard let first = keys.first else { return true }
-        let home = unsafe shard(of: words[first], in: context.table)
+        let home = unsafe store.shard(of: words[first], in: context.table)
         switch unsafe transaction.pointee.step {
         case 0:
             var parts: [RESPTransaction.Part] = []
             var seen = Set<[UInt8]>()
             for place in keys {
-                let shard = unsafe shard(of: words[place], in: context.table)
+                let shard = unsafe store.shard(of: words[place], in: context.table)
                 // A key that is named again is lent once.
                 if unsafe shard == home || !seen.insert(Array(words[place])).inserted { continue }
                 if let part = parts.firstIndex(where: { $0.shard == shard }) {
@@ -143,7 +144,7 @@ extension Shard {
         } else {
             unsafe one += [Array(words[place]), Array(words[words.count - 1])]
         }
-        let shard = unsafe shard(of: words[place], in: context.table)
+        let shard = unsafe store.shard(of: words[place], in: context.table)
         unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
         unsafe transaction.pointee.step = step + 1
         unsafe sendPart(transaction, 0, facts, context, one)
@@ -158,7 +159,8 @@ extension Shard {
     ) -> Bool {
         let (source, target, member) = unsafe (Array(words[1]), Array(words[2]), Array(words[3]))
         let shards = unsafe [
-            shard(of: words[1], in: context.table), shard(of: words[2], in: context.table),
+            store.shard(of: words[1], in: context.table),
+            store.shard(of: words[2], in: context.table),
         ]
         let state = unsafe resp
         guard let count = unsafe Self.facts(.scard, state),

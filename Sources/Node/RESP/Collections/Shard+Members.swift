@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -82,14 +83,14 @@ extension Shard {
         var command = unsafe command(.splice, key, context, value: Value(kind, noBytes))
         unsafe command.splice.inserted = edits.bytes
         command.isSequel = isSequel
-        let reply = change(command)
+        let reply = store.change(command)
         switch reply.status {
         case .created, .updated, .deleted:
-            unsafe resp.pointee.revealedWrite = reply.position
+            store.revealedWrite = reply.position
             let isGone = reply.status == .deleted
-            if notifies {
-                if let event { unsafe notify(event, key, context) }
-                if isGone { unsafe notify(.del, key, context) }
+            if store.notifies {
+                if let event { unsafe store.note(event, key, in: context.table) }
+                if isGone { unsafe store.note(.del, key, in: context.table) }
             }
             guard !isGone, let record = reply.record else { return 0 }
             return unsafe Members(record.value).count

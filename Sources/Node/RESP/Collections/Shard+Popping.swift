@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -109,7 +110,7 @@ extension Shard {
         _ context: RESPContext, replyStart: Int, into out: inout RESPWriter
     ) {
         var place = fromFront ? 0 : list.used
-        if count > 1, list.used > settings.valueBytesMax {
+        if count > 1, list.used > store.limits.valueBytesMax {
             var end = place
             for _ in 0..<count {
                 end = unsafe fromFront ? list.element(at: end).1 : list.place(before: end)

@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -101,7 +102,7 @@ extension Shard {
         guard unsafe mayOverwrite(words[1], context), unsafe mayOverwrite(words[2], context) else {
             return out.error(Self.noPermission)
         }
-        guard hasLogRoom(changes: 2, valueBytes: unsafe words[3].count * 2) else {
+        guard store.hasLogRoom(changes: 2, valueBytes: unsafe words[3].count * 2) else {
             return writeFailure(.unwritable, into: &out)
         }
         let isThere = unsafe target.contains(words[3])

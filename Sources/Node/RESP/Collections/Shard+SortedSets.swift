@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -290,7 +291,7 @@ extension Shard {
         if ranks.count == members.count {
             guard unsafe write(command(.delete, key, context), context, event, into: &out)
             else { return false }
-            if notifies { unsafe notify(.del, key, context) }
+            unsafe store.note(.del, key, in: context.table)
             return true
         }
         var bytes = 0

@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -43,8 +44,7 @@ extension Shard {
         var command = CommandQueue()
         command.append(head.facts, head.context, words)
         countWaiting(1)
-        let resp = unsafe resp
-        unsafe resp.pointee.waiting.add(
+        block(
             WaitingClients.Client(
                 asker: shard, ticket: head.ticket, keys: keys, kind: wait.kind,
                 untilMs: wait.ms == 0 ? 0 : turn.nowMs + wait.ms, command: command, held: held))
@@ -83,15 +83,14 @@ extension Shard {
     // MARK: Serving
 
     /// Notes a change that may unblock a waiting client.
-    @inline(__always)
-    mutating func noteForWaiting(_ change: Change) {
-        guard change.kind == .updated, unsafe !resp.pointee.waiting.isEmpty else { return }
-        let kind = change.record.kind
-        // Skip strong tables. A client that blocked before its table became strong would pop
-        // without the cluster's agreement.
-        guard kind == .list || kind == .sortedSet, !isStrong(change.table) else { return }
-        let resp = unsafe resp
-        unsafe resp.pointee.waiting.note(change.table, change.record.key)
+    mutating func noteForWaiting(_ changed: ChangedKey) {
+        store.hasBlockedClients = unsafe !resp.pointee.waiting.isEmpty
+        unsafe resp.pointee.waiting.note(.init(table: changed.table, name: changed.key))
+    }
+
+    private mutating func block(_ client: WaitingClients.Client) {
+        store.hasBlockedClients = true
+        unsafe resp.pointee.waiting.add(client)
     }
 
     /// Called after each command or transaction. The client that has waited longest is served
@@ -118,9 +117,7 @@ extension Shard {
                 locked.append(key)
             }
         }
-        for key in locked {
-            unsafe key.name.withUnsafeBytes { unsafe resp.pointee.waiting.note(key.table, $0) }
-        }
+        for key in locked { unsafe resp.pointee.waiting.note(key) }
         unsafe resp.pointee.isServingWaiting = false
     }
 
@@ -160,10 +157,10 @@ extension Shard {
     ) -> Bool {
         let state = unsafe resp
         let start = unsafe state.pointee.out.count
-        let revealedBefore = unsafe state.pointee.revealedWrite
+        let revealedBefore = store.revealedWrite
         let (version, mayWait) = unsafe (state.pointee.out.version, state.pointee.mayWait)
-        let sendsOwnEvents = unsafe state.pointee.sendsOwnEvents
-        unsafe state.pointee.revealedWrite = 0
+        let commandClient = store.commandClient
+        store.revealedWrite = 0
         unsafe state.pointee.mayWait = true
         let entry = command.entries[0]
         unsafe state.pointee.out.version = entry.context.version
@@ -176,12 +173,12 @@ extension Shard {
             let reply = unsafe UnsafeRawBufferPointer(rebasing: state.pointee.out.written[start...])
             unsafe postReply(
                 reply, Self.parts(state.pointee.out, from: start),
-                telling: state.pointee.revealedWrite,
+                telling: store.revealedWrite,
                 to: client.asker, ticket: client.ticket)
         }
-        unsafe state.pointee.sendsOwnEvents = sendsOwnEvents
+        store.commandClient = commandClient
         unsafe state.pointee.mayWait = mayWait
-        unsafe state.pointee.revealedWrite = revealedBefore
+        store.revealedWrite = revealedBefore
         unsafe state.pointee.out.version = version
         if start == 0 {
             unsafe state.pointee.out.removeAll()
@@ -220,7 +217,7 @@ extension Shard {
             let keys = (3..<words.count).map {
                 unsafe WaitingClients.WaitingKey(table: context.table, name: Array(words[$0]))
             }
-            unsafe resp.pointee.waiting.add(
+            block(
                 WaitingClients.Client(
                     asker: Int(asker), ticket: ticket, keys: keys, kind: waitedKind(facts.command),
                     untilMs: 0, command: nil))
@@ -282,7 +279,7 @@ extension Shard {
         unsafe transaction.pointee.heldForWaiting = held
         var parts: [RESPTransaction.Part] = []
         for place in keys {
-            let shard = unsafe shard(of: words[place], in: context.table)
+            let shard = unsafe store.shard(of: words[place], in: context.table)
             if let part = parts.firstIndex(where: { $0.shard == shard }) {
                 parts[part].words.append(place)
             } else {
@@ -313,7 +310,7 @@ extension Shard {
             queue: transaction.pointee.queue, shards: transaction.pointee.waitsOn,
             untilMs: untilMs, held: transaction.pointee.heldForWaiting)
         guard untilMs > 0 else { return }
-        unsafe resp.pointee.waiting.add(
+        block(
             WaitingClients.Client(
                 asker: Self.ownClock, ticket: ticket, keys: [], kind: .list, untilMs: untilMs,
                 command: nil))
@@ -372,7 +369,7 @@ extension Shard {
         switch claimHome() {
         case .here: break
         case .waits: return atHome { shard, _ in shard.tryAgain(ticket) }
-        case .refused: return store.peers.gate.woken.append(ticket)
+        case .refused: return peers.gate.woken.append(ticket)
         }
         guard mail.pending.hasFreeForRequest else {
             return unsafe resp.pointee.called.append(ticket)

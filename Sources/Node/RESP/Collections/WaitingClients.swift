@@ -147,11 +147,12 @@ struct WaitingClients {
     // MARK: Keys
 
     /// Notes that a key has changed.
-    mutating func note(_ table: TableNumber, _ name: UnsafeRawBufferPointer) {
-        let key = WaitingKey(table: table, name: unsafe Array(name))
+    mutating func note(_ key: WaitingKey) {
         guard lines[key] != nil, changed.last != key else { return }
         changed.append(key)
     }
+
+    mutating func noteAll() { changed = Array(lines.keys) }
 
     mutating func nextChanged() -> WaitingKey? { changed.isEmpty ? nil : changed.removeFirst() }
 

@@ -23,9 +23,6 @@ struct FunctionLibrary: Sendable {
 /// The libraries that the node has, for all shards.
 struct FunctionLibraries {
     static let bytesMax = RDBLimits.librariesBytesMax
-    /// One settings record holds all libraries, in the format of FUNCTION DUMP. So a change to
-    /// several libraries is atomic, even in a crash.
-    static let storedName = Array("_functions".utf8)
 
     private(set) var all: [FunctionLibrary] = []
     private var byFunction: [[UInt8]: (library: Int, place: Int)] = [:]
@@ -171,5 +168,4 @@ extension FunctionLibrary {
                 name: Array(name.utf8), text: ScriptText(digits, text, header),
                 functions: functions.sorted { $0.name.lexicographicallyPrecedes($1.name) }))
     }
-
 }

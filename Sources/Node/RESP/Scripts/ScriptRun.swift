@@ -28,7 +28,7 @@ import Wire
     init(
         _ machine: ScriptMachine, _ text: ScriptText, _ context: RESPContext, mayWrite: Bool,
         mayAdminister: Bool, atMs startedMs: UInt64,
-        countedIn clientMemory: ClientMemory
+        state: UnsafeMutablePointer<NodeState>
     ) {
         self.machine = machine
         self.text = text

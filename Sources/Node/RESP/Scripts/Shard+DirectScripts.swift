@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Journal
 import Keyspace
@@ -26,14 +27,14 @@ extension Shard {
         if needsAll ? shards > 1 : reach(of: facts, words, context) != .here { return false }
         if hasLocks, needsAll || mustWait(facts, words, context) { return false }
         let reservedBytes = TransactionEnd.bytes(others: shards - 1)
-        guard reserveLog(reservedBytes) else { return false }
-        context.transaction = nextTransaction()
+        guard store.reserveLog(reservedBytes) else { return false }
+        context.transaction = store.nextTransaction()
         let isAdmin = unsafe mayAdminister(session)
         guard
             case .success(let run) = beginScript(
                 facts.command, words, context, mayAdminister: isAdmin)
         else {
-            releaseLogRoom(reservedBytes)
+            store.releaseLogRoom(reservedBytes)
             return false
         }
         store.logMark = LogMark(transaction: context.transaction)
@@ -41,10 +42,10 @@ extension Shard {
         let resp = unsafe resp
         unsafe resp.pointee.out.version = context.version
         if event == .ended, unsafe run.machine.replyBytes.count <= ReplyMemory.copiedBytesMax {
-            releaseLogRoom(reservedBytes)
-            endAtomicWrites()
+            store.releaseLogRoom(reservedBytes)
+            store.endAtomicWrites()
             // A write to a strong table is durable only once the end record is synced.
-            if store.commitPoint.waitsForDisk { syncBeforeRevealing() }
+            if store.commitPoint.waitsForDisk { store.syncBeforeRevealing() }
             unsafe resp.pointee.out.add(run.machine.replyBytes)
             unsafe resp.pointee.machines.give(run.machine)
             serveWaiting()
@@ -66,7 +67,7 @@ extension Shard {
     ) -> Bool {
         guard words.count <= Self.directWordsMax, words.packedBytes <= ReplyMemory.inlineBytesMax,
             mail.pending.hasFreeForRequest, !store.commitPoint.waitsForDisk, !hasOverdueScript,
-            !store.transactions.blocksLongWriters
+            !transactions.blocksLongWriters
         else { return false }
         return unsafe session.pointee.tracking == nil
             && !state.pointee.desk.care.contains(.monitors)
@@ -103,7 +104,7 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> Bool {
         guard facts.hasKeys, !facts.flags.contains(.pubsub) else { return facts.command == .time }
-        if isInCluster, strongUse(facts, words, context) != .none { return false }
+        if store.isInCluster, strongUse(facts, words, context) != .none { return false }
         guard !isDivided(facts, words), reach(of: facts, words, context) == .here else {
             return false
         }
@@ -141,10 +142,10 @@ extension Shard {
         let resp = unsafe resp
         let mark = store.logMark
         store.logMark = LogMark()
-        noteUncommitted(mark)
-        if !claim.isEmpty { store.locks.hold(claim, for: mark.transaction) }
+        store.noteUncommitted(mark)
+        if !claim.isEmpty { transactions.locks.hold(claim, for: mark.transaction) }
         flushReplies(line)
-        unsafe resp.pointee.revealedWrite = 0
+        store.revealedWrite = 0
         if line.state == .open, !mail.pending.hasFree { close(line) }
         var ticket = PendingReplies.noTicket
         if line.state == .open {

@@ -1,3 +1,4 @@
+import Storage
 import Journal
 import Keyspace
 import Machine
@@ -111,8 +112,8 @@ extension Shard {
 
     /// The shard that has the record of all libraries.
     mutating func librariesShard() -> Int {
-        unsafe FunctionLibraries.storedName.withUnsafeBytes {
-            unsafe shard(of: $0, in: ReservedTable.settings)
+        unsafe StoredSetting.functionsName.withUnsafeBytes {
+            unsafe store.shard(of: $0, in: ReservedTable.settings)
         }
     }
 
@@ -131,7 +132,7 @@ extension Shard {
         let mark = store.logMark
         store.logMark = LogMark()
         defer { store.logMark = mark }
-        let isStored = unsafe FunctionLibraries.storedName.withUnsafeBytes { name in
+        let isStored = unsafe StoredSetting.functionsName.withUnsafeBytes { name in
             unsafe RDBPayload.make(libraries: next.texts).withUnsafeBytes { bytes in
                 var context = RESPContext(table: ReservedTable.settings)
                 context.asker = .admin

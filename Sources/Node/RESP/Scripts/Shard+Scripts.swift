@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Keyspace
 import Machine
@@ -181,7 +182,7 @@ extension Shard {
         }
         for place in facts.keys(words) {
             let key = unsafe words[place]
-            let shard = unsafe shard(of: key, in: table)
+            let shard = unsafe store.shard(of: key, in: table)
             let hash = unsafe store.keyspace.hashing.hash(table, key)
             let holds = unsafe transaction.pointee.claims.contains {
                 $0.shard == shard && ($0.claim.isAll || $0.claim.keys.contains(hash))
@@ -250,7 +251,7 @@ extension Shard {
                     if unsafe state.pointee.desk.care.contains(.monitors) {
                         showToMonitors(facts, run.machine.words, run.context, from: "lua")
                     }
-                    if hasTrackers {
+                    if store.hasTrackers {
                         let ticket = unsafe transaction.pointee.ticket
                         trackReads(ofScript: ticket, facts, run.machine.words)
                     }
@@ -350,7 +351,7 @@ extension Shard {
         return .success(
             ScriptRun(
                 machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
-                mayAdminister: mayAdminister, atMs: turn.nowMs, countedIn: clientMemory))
+                mayAdminister: mayAdminister, atMs: turn.nowMs, state: state))
     }
 
     // MARK: Commands called by a script
@@ -373,7 +374,7 @@ extension Shard {
         let verdict = verdict(run)
         guard case .command(let facts) = verdict else { return verdict }
         let words = run.machine.words
-        if isInCluster, strongUse(facts, words, run.context) != .none {
+        if store.isInCluster, strongUse(facts, words, run.context) != .none {
             return .answer(Array("-\(Self.undeclaredStrongKey)\r\n".utf8))
         }
         if unsafe holdsKeys(facts, words, run.context.table, transaction) { return verdict }
@@ -431,7 +432,7 @@ extension Shard {
                 Array("-OOM command not allowed when used memory > 'maxmemory'.\r\n".utf8))
         }
         guard hasStorableKeys(facts, words) else { return .refused("a key is 1 to 1024 bytes") }
-        for place in 1..<words.count where unsafe words[place].count > settings.valueBytesMax {
+        for place in 1..<words.count where unsafe words[place].count > store.limits.valueBytesMax {
             return .refused("an argument has at most --max-value bytes")
         }
         guard hasShortNames(facts, words) else {

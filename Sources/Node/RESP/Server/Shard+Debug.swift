@@ -1,3 +1,4 @@
+import Storage
 import Glibc
 import Journal
 import Keyspace
@@ -118,7 +119,7 @@ extension Shard {
         var size: Int? = nil
         if words.count > 4 {
             guard let number = unsafe integer(words[4], into: &out), number >= 0,
-                number <= Int64(settings.valueBytesMax)
+                number <= Int64(store.limits.valueBytesMax)
             else { return out.error("ERR value is out of range") }
             size = Int(number)
         }
@@ -130,7 +131,7 @@ extension Shard {
                 value += repeatElement(0, count: size - value.count)
             }
             let isMade = unsafe key.withUnsafeBytes { key in
-                guard unsafe shard(of: key, in: context.table) == self.number,
+                guard unsafe store.shard(of: key, in: context.table) == self.number,
                     unsafe !isThere(key, context)
                 else { return true }
                 return unsafe value.withUnsafeBytes {

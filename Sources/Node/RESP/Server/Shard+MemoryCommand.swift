@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Synchronization
@@ -31,7 +32,7 @@ extension Shard {
         case "doctor":
             out.verbatim(
                 "txt",
-                unsafe state.pointee.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
+                unsafe store.shared.pointee.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
                     ? "The records have reached --max-memory: writes are refused, or old records leave.\n"
                     : "There is room: records take less than --max-memory.\n")
         case "malloc-stats": out.bulk("Stats not supported for the current allocator")

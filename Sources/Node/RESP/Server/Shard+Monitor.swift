@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Synchronization
@@ -207,7 +208,7 @@ extension Shard {
         let micros = "\(turn.wallMs % 1000)000"
         let zeros = String(repeating: "0", count: 6 - micros.count)
         var text = "+\(turn.wallMs / 1000).\(zeros)\(micros) "
-        text += "[\(selectArgument(of: context.table) ?? "0") \(sender)]"
+        text += "[\(store.selectArgument(of: context.table) ?? "0") \(sender)]"
         var bytes = Array(text.utf8)
         for word in Self.withoutSecrets(facts, words) {
             bytes += Array(" \"".utf8)

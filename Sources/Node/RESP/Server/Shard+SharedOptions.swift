@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Options
@@ -31,7 +32,7 @@ extension Shard {
     }
 
     private func wouldEvictStrong(_ option: SharedOption, _ value: String) -> Bool {
-        settings.isStrongByDefault && option == .eviction && value.lowercased() == "lru"
+        store.limits.isStrongByDefault && option == .eviction && value.lowercased() == "lru"
     }
 
     /// Why a CONFIG SET that did not reach `changeOption` cannot set this value.
@@ -103,7 +104,7 @@ extension Shard {
     mutating func enforce(_ option: SharedOption, _ value: String, at stamp: Stamp) {
         unsafe state.pointee.options.set(option, to: value, at: stamp, store.registry)
         store.registry.update(&store.tables)
-        noteStrongTables()
+        unsafe store.noteStrongTables(evicts: state.pointee.options.evicts)
         unsafe state.pointee.wakeAll()
         log.info("option", ("name", option.rawValue), ("value", value))
     }

@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -52,7 +53,7 @@ extension Shard {
         case .setrange, .setbit:
             guard let offset = unsafe RESPNumber.integer(words[2]), offset >= 0,
                 case let start = Int(command == .setbit ? offset >> 3 : offset),
-                start < settings.valueBytesMax
+                start < store.limits.valueBytesMax
             else { return nil }
             return unsafe start..<start + words[3].count
         case .bitfield, .bitfieldRO:
@@ -78,7 +79,7 @@ extension Shard {
         }
         guard let number = unsafe RESPNumber.integer(digits), number >= 0,
             case let (offset, isOver) = number.multipliedReportingOverflow(by: scale), !isOver,
-            offset >> 3 < Int64(settings.valueBytesMax)
+            offset >> 3 < Int64(store.limits.valueBytesMax)
         else {
             out.error(Self.badOffset)
             return nil

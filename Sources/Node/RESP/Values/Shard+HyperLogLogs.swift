@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 import Machine
 import Wire
@@ -94,8 +95,8 @@ extension Shard {
             var kept = unsafe command(.splice, words[1], context)
             kept.value.kind = .bytes
             kept.splice = unsafe ListSplice(place: 8, removed: 8, inserted: bytes, countChange: 0)
-            let reply = change(kept)
-            if reply.status == .updated { unsafe resp.pointee.revealedWrite = reply.position }
+            let reply = store.change(kept)
+            if reply.status == .updated { store.revealedWrite = reply.position }
         }
     }
 

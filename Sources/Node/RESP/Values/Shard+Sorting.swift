@@ -1,3 +1,4 @@
+import Storage
 import Buffers
 import Glibc
 import Keyspace
@@ -45,7 +46,7 @@ extension Shard {
         unsafe storeList(results.map { $0 ?? [] }, words[target], context, into: &out)
     }
 
-    private var sortBudget: SortBudget { SortBudget(bytes: 2 * settings.valueBytesMax) }
+    private var sortBudget: SortBudget { SortBudget(bytes: 2 * store.limits.valueBytesMax) }
 
     /// The elements of a key that can be sorted; nil when the error has been written.
     private mutating func elements(
@@ -274,7 +275,7 @@ extension Shard {
         let source = unsafe Array(words[1])
         switch unsafe transaction.pointee.step {
         case 0:
-            let shard = unsafe shard(of: words[1], in: context.table)
+            let shard = unsafe store.shard(of: words[1], in: context.table)
             unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
             unsafe transaction.pointee.step = 1
             unsafe sendPart(transaction, 0, facts, asked, [name, source])
@@ -314,7 +315,7 @@ extension Shard {
                     all.append(unsafe block.withUnsafeBytes { unsafe ReplyText.bulk($0) } ?? [])
                 }
             }
-            let home = unsafe shard(of: words[first], in: context.table)
+            let home = unsafe store.shard(of: words[first], in: context.table)
             unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: home, words: [])]
             unsafe transaction.pointee.step = 3
             asked.step = .borrow
@@ -350,7 +351,7 @@ extension Shard {
                     continue
                 }
                 let shard = unsafe key.withUnsafeBytes {
-                    unsafe self.shard(of: $0, in: context.table)
+                    unsafe self.store.shard(of: $0, in: context.table)
                 }
                 if let at = named.firstIndex(where: { $0.shard == shard }) {
                     named[at].keys.append(key)

@@ -1,0 +1,153 @@
+public import Keyspace
+import Wire
+
+/// Tells which records of one table a client may read or change right now. `Keyspace/Access.swift`
+/// decides; this type supplies the table's rules and the credential's topics. It is valid for one
+/// turn at most, because it points into the shard's memory and rules can change.
+@safe public struct Access {
+    public let reach: OwnerSet
+    @usableFromInline let asker: Asker
+    @usableFromInline let use: Grants.Use
+    /// `table` and `topics` are set only if access depends on the key.
+    @usableFromInline let table: UnsafeRawBufferPointer
+    @usableFromInline let topics: UnsafeRawBufferPointer
+
+    @inlinable @inline(__always)
+    init(_ reach: OwnerSet, _ asker: Asker) {
+        self.reach = reach
+        self.asker = asker
+        use = .read
+        unsafe table = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        unsafe topics = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    }
+
+    init(
+        _ reach: OwnerSet, _ asker: Asker, _ use: Grants.Use, table: UnsafeRawBufferPointer,
+        topics: UnsafeRawBufferPointer
+    ) {
+        self.reach = reach
+        self.asker = asker
+        self.use = use
+        unsafe self.table = unsafe table
+        unsafe self.topics = unsafe topics
+    }
+
+    @inlinable @inline(__always)
+    public func covers(_ record: Record) -> Bool { unsafe covers(record.key, of: record.owner) }
+
+    @inlinable @inline(__always)
+    public func covers(_ key: UnsafeRawBufferPointer, of owner: RecordOwner) -> Bool {
+        reach.covers(recordOf: owner, for: asker, isNamed: unsafe isNamed(key))
+    }
+
+    /// Whether the client may learn if there is a record under this key.
+    @inlinable @inline(__always)
+    public func admits(_ key: UnsafeRawBufferPointer) -> Bool {
+        reach.admits(isNamed: unsafe isNamed(key))
+    }
+
+    /// Whether the client may list the keys with this prefix, and subscribe to them. `covers` then
+    /// filters the individual records.
+    public func admits(prefix: UnsafeRawBufferPointer) -> Bool {
+        reach.admits(
+            isNamed: unsafe Grants.touch(topics, use, table: table, prefix: prefix))
+    }
+
+    /// The owners whose record a write to this key may change.
+    @inlinable @inline(__always)
+    public func reach(at key: UnsafeRawBufferPointer) -> OwnerSet {
+        unsafe reach.contains(.onlyNamed) && !isNamed(key) ? .nothing : reach
+    }
+
+    @inline(never)
+    @usableFromInline func isNamed(_ key: UnsafeRawBufferPointer) -> Bool {
+        unsafe Grants.name(topics, use, table: table, key: key)
+    }
+}
+
+extension Store {
+    @inlinable @inline(__always)
+    public mutating func rules(of table: TableNumber) -> TableRules {
+        learn(table)
+        return tables[table].rules
+    }
+
+    @inlinable @inline(__always)
+    public mutating func reading(_ table: TableNumber, _ asker: Asker) -> Access {
+        let reach = rules(of: table).reading(asker)
+        return reach.contains(.onlyNamed)
+            ? narrowed(reach, table, asker, .read) : Access(reach, asker)
+    }
+
+    @inlinable @inline(__always)
+    public mutating func writing(_ table: TableNumber, _ asker: Asker) -> Access {
+        let reach = rules(of: table).writing(asker)
+        return reach.contains(.onlyNamed)
+            ? narrowed(reach, table, asker, .write) : Access(reach, asker)
+    }
+
+    @inlinable @inline(__always)
+    public mutating func shows(_ record: Record, to asker: Asker) -> Bool {
+        reading(record.table, asker).covers(record)
+    }
+
+    @inline(never)
+    @usableFromInline mutating func narrowed(
+        _ reach: OwnerSet, _ table: TableNumber, _ asker: Asker, _ use: Grants.Use
+    ) -> Access {
+        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        let isOwnSpace = tables[table].space != .shared
+        let name = unsafe isOwnSpace ? nameless : tables.name(table) ?? nameless
+        return unsafe Access(
+            reach, asker, use, table: name,
+            topics: grants.topics(asker.grants))
+    }
+}
+
+extension Store {
+    /// The table of a client's request. A write creates a missing table, if the client may.
+    @inlinable @inline(__always)
+    public mutating func table(_ name: UnsafeRawBufferPointer, for asker: Asker, writes: Bool)
+        -> TableNumber?
+    {
+        if let known = unsafe table(name, adding: false) { return known }
+        guard writes, unsafe mayWrite(inNew: name, asker), registry.allowance.take(for: asker)
+        else { return nil }
+        return unsafe table(name, adding: true)
+    }
+
+    /// Whether the client could write any key of a table that does not exist yet.
+    @inline(never)
+    public mutating func mayWrite(inNew name: UnsafeRawBufferPointer, _ asker: Asker) -> Bool {
+        let reach = registry.inherited.writing(asker)
+        guard reach.contains(.onlyNamed) else { return reach != .nothing }
+        return unsafe Grants.touch(
+            grants.topics(asker.grants), .write, table: name,
+            prefix: UnsafeRawBufferPointer(start: nil, count: 0))
+    }
+
+    /// Why a signed-in client may not read a table or one of its keys.
+    public static func mayNotRead(_ rules: TableRules, _ asker: Asker) -> StaticString {
+        if asker.rights.contains(.readsNothing) { return "The API key has no scope read" }
+        if asker.grants != 0, rules.read != .admin {
+            return "The token's read list does not name this"
+        }
+        return switch rules.read {
+        case .granted:
+            "This table opens to tokens whose read list names the key: see docs/access.md"
+        case .admin: "Only the admin may read this table"
+        case .open, .authenticated, .owner:
+            "Another user owns this record, and only owners may read this table"
+        }
+    }
+
+    public static func mayNotWrite(_ rules: TableRules, _ asker: Asker) -> StaticString {
+        if asker.rights.contains(.writesNothing) { return "The API key has no scope write" }
+        if asker.grants != 0, rules.write != .admin {
+            return "The token's write list does not name this key"
+        }
+        return rules.write == .granted
+            ? "This table takes writes from tokens whose write list names the key: see docs/access.md"
+            : "Only the admin may write to this table"
+    }
+}

@@ -1,0 +1,137 @@
+public import Keyspace
+public import Synchronization
+
+/// A key that has changed, and who has to learn of it. The key is a copy; the value is not kept.
+public struct ChangedKey {
+    public enum Reason: Equatable {
+        /// For keyspace notifications.
+        case event(KeyEvent)
+        /// For blocked clients: a list or a sorted set was written.
+        case filled
+        /// For tracking. `writer` is the id of the connection that changed the key; 0: none.
+        case changed(writer: UInt64)
+        /// The queue was full, so any key may have changed. This entry has no key.
+        case overflow
+    }
+
+    public let reason: Reason
+    public let table: TableNumber
+    public let key: [UInt8]
+    public let owner: RecordOwner
+}
+
+/// The changed keys that the node has not read yet, oldest first. The node empties the queue after
+/// each command, so only a command that changes very many keys can fill it.
+@usableFromInline struct ChangedKeys {
+    /// Room for about 200,000 short keys.
+    static let bytesMax = 16 << 20
+    private static let entryBytes = 72
+    private static let keptCountMax = 1024
+
+    @usableFromInline var isEmpty = true
+    private var entries: [ChangedKey] = []
+    private var first = 0
+    private var bytes = 0
+
+    mutating func append(
+        _ reason: ChangedKey.Reason, _ key: UnsafeRawBufferPointer, in table: TableNumber,
+        of owner: RecordOwner
+    ) {
+        guard bytes <= Self.bytesMax else { return }
+        bytes += Self.entryBytes + key.count
+        isEmpty = false
+        entries.append(
+            bytes <= Self.bytesMax
+                ? ChangedKey(reason: reason, table: table, key: unsafe Array(key), owner: owner)
+                : ChangedKey(reason: .overflow, table: table, key: [], owner: owner))
+    }
+
+    mutating func next() -> ChangedKey? {
+        guard !isEmpty else { return nil }
+        let entry = entries[first]
+        first += 1
+        if first == entries.count {
+            entries.removeAll(keepingCapacity: first <= Self.keptCountMax)
+            (first, bytes, isEmpty) = (0, 0, true)
+        }
+        return entry
+    }
+}
+
+extension Store {
+    /// The value of `commandClient` between Redis commands.
+    @inlinable public static var noCommand: UInt64 { .max }
+
+    /// The classes of events that `notify-keyspace-events` selects.
+    public var keyEvents: KeyEventClasses {
+        KeyEventClasses(rawValue: unsafe shared.pointee.keyEvents.load(ordering: .relaxed))
+    }
+
+    /// Whether keyspace notifications are on. Every write checks this and `hasTrackers`.
+    @inlinable @inline(__always)
+    public var notifies: Bool { unsafe shared.pointee.keyEvents.load(ordering: .relaxed) != 0 }
+
+    @inlinable @inline(__always)
+    public var hasTrackers: Bool { unsafe shared.pointee.trackers.load(ordering: .relaxed) != 0 }
+
+    var isWatched: Bool { notifies || hasBlockedClients || hasTrackers }
+
+    @inlinable @inline(__always)
+    public var hasChangedKeys: Bool { !changedKeys.isEmpty }
+
+    public mutating func nextChangedKey() -> ChangedKey? { changedKeys.next() }
+
+    /// A command names the event of the change that it has just made. The event joins the same
+    /// queue as the changes, so their order holds.
+    @inlinable @inline(__always)
+    public mutating func note(
+        _ event: KeyEvent, _ key: UnsafeRawBufferPointer, in table: TableNumber
+    ) {
+        if notifies { unsafe queue(event, key, in: table) }
+    }
+
+    @usableFromInline @inline(never)
+    mutating func queue(_ event: KeyEvent, _ key: UnsafeRawBufferPointer, in table: TableNumber) {
+        // A strong write is announced when it is merged. Key names in a user's private space must
+        // not be revealed to others.
+        guard !isDrafting, !keyEvents.isDisjoint(with: event.classes), space(of: table) == .shared
+        else { return }
+        unsafe changedKeys.append(.event(event), key, in: table, of: changedOwner)
+    }
+
+    @inline(never)
+    mutating func queue(_ change: Change) {
+        let (key, table, owner) = unsafe (change.record.key, change.table, change.record.owner)
+        if notifies { queueEvents(of: change) }
+        // Skip strong tables. A client that blocked before its table became strong would pop
+        // without the cluster's agreement.
+        if hasBlockedClients, change.kind == .updated,
+            change.record.kind == .list || change.record.kind == .sortedSet, !isStrong(table)
+        {
+            unsafe changedKeys.append(.filled, key, in: table, of: owner)
+        }
+        guard hasTrackers else { return }
+        // An expiry is no change of the client whose command notices it.
+        let isByClient = change.kind != .expired && change.kind != .evicted && !expiresFields
+        let writer = isByClient && commandClient != Self.noCommand ? commandClient : 0
+        unsafe changedKeys.append(.changed(writer: writer), key, in: table, of: owner)
+    }
+
+    /// Notifies of a new key, and of a change that no Redis command will name: one made over another
+    /// protocol, an expiry, or an eviction.
+    private mutating func queueEvents(of change: Change) {
+        changedOwner = change.record.owner
+        let lostFields = expiresFields && change.position == 0
+        let first: KeyEvent? = lostFields ? .hexpired : change.isCreation ? .new : nil
+        let event: KeyEvent? =
+            switch change.kind {
+            case .updated where lostFields: nil
+            case .updated, .deleted:
+                commandClient != Self.noCommand ? nil : change.kind == .updated ? .set : .del
+            case .expired: lostFields ? .del : .expired
+            case .evicted: .evicted
+            }
+        if let first { unsafe queue(first, change.record.key, in: change.table) }
+        if let event { unsafe queue(event, change.record.key, in: change.table) }
+    }
+}

@@ -1,0 +1,91 @@
+public import Keyspace
+
+/// How far a shard's writes are safe, and the messages that wait for that.
+///
+/// No message that reveals a write leaves the shard before the write is safe. A write is usually
+/// safe at the end of its turn, when it is in the log's file. Then replies are written as they
+/// come, and leave after `Shard.commit`. Where the disk has to confirm the write first, that takes
+/// longer. Then a reply that reveals the write is *held*: it is kept as a message between shards,
+/// and released when the write's position is safe. Messages are released in the order of their
+/// positions.
+@safe public struct CommitPoint {
+    /// A message that must not leave yet.
+    @safe @usableFromInline struct Held {
+        let position: CommitPosition
+        let target: Int
+        let bytes: UnsafeMutableRawBufferPointer
+    }
+
+    /// Writes up to this position may be revealed: they have the durability that the node promises.
+    public private(set) var safe: CommitPosition = 0
+    /// The disk has confirmed writes up to this position, and every record up to this stamp.
+    public private(set) var synced: CommitPosition = 0
+    public private(set) var syncedStamp = Stamp(rawValue: 0)
+    /// The log's file has every record up to this stamp.
+    private(set) var writtenStamp = Stamp(rawValue: 0)
+    /// Whether a write may be revealed only after the disk has confirmed it.
+    public private(set) var waitsForDisk = false
+    /// `waitsForDisk` ends when this position is synced: never with `--fsync always`.
+    private var awaited: CommitPosition = 0
+
+    @usableFromInline var held: [Held] = []
+    /// The index of the first message that has not left.
+    @usableFromInline var firstHeld = 0
+
+    /// Whether a reply that reveals this position must wait beyond the end of this turn.
+    @inlinable @inline(__always)
+    public func mustDelay(_ position: CommitPosition) -> Bool { waitsForDisk && position > synced }
+
+    /// Whether a reply that shows this record's current value must wait beyond the end of this
+    /// turn.
+    @inlinable @inline(__always)
+    public func mustDelay(_ record: Record) -> Bool { waitsForDisk && record.stamp > syncedStamp }
+
+    /// The log's file has the writes up to this position, and every record up to the stamp.
+    mutating func wrote(_ position: CommitPosition, _ stamp: Stamp) {
+        writtenStamp = stamp
+        if !waitsForDisk { safe = max(safe, position) }
+    }
+
+    /// The disk has confirmed the writes up to this position, and every record up to the stamp.
+    public mutating func synced(_ position: CommitPosition, _ stamp: Stamp) {
+        synced = max(synced, position)
+        safe = max(safe, position)
+        syncedStamp = max(syncedStamp, stamp)
+        waitsForDisk = awaited > synced
+    }
+
+    mutating func waitForDisk(until position: CommitPosition) {
+        awaited = max(awaited, position)
+        waitsForDisk = awaited > synced
+    }
+
+    @inlinable
+    public var heldCount: Int { held.count - firstHeld }
+
+    /// Keeps a message to a shard, and its memory, until the disk has confirmed the position.
+    /// Messages must come in the order of their positions.
+    public mutating func hold(
+        _ message: UnsafeMutableRawBufferPointer, until position: CommitPosition, for target: Int
+    ) {
+        unsafe held.append(Held(position: position, target: target, bytes: message))
+    }
+
+    /// The next message whose position the disk has confirmed. The caller frees its memory.
+    public mutating func nextReleased() -> (target: Int, bytes: UnsafeMutableRawBufferPointer)? {
+        guard firstHeld < held.count, held[firstHeld].position <= synced else { return nil }
+        return unsafe nextHeld()
+    }
+
+    /// The next message, whether the disk has confirmed its position or not.
+    public mutating func nextHeld() -> (target: Int, bytes: UnsafeMutableRawBufferPointer)? {
+        guard firstHeld < held.count else { return nil }
+        let next = held[firstHeld]
+        firstHeld += 1
+        if firstHeld == held.count {
+            held.removeAll(keepingCapacity: true)
+            firstHeld = 0
+        }
+        return unsafe (next.target, next.bytes)
+    }
+}

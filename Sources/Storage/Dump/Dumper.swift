@@ -1,0 +1,186 @@
+import Journal
+public import Machine
+import Synchronization
+
+/// Writes dumps for Redis, for SAVE and BGSAVE. One dump runs at a time, while the node continues
+/// to serve.
+///
+/// Each shard scans its databases in the order of their keys, a slice each turn. It hands rows to
+/// one worker, which writes a temporary file, syncs it, and replaces the previous dump. So each key
+/// is written once, with the value that it has when the scan reaches it. A key that changes during
+/// the dump is saved either with its old or with its new value. Nothing is copied on write, and
+/// nobody waits.
+@safe public final class Dumper: @unchecked Sendable {
+    /// Figures about dumps that clients can ask for.
+    public struct Figures: Sendable {
+        /// Successful dumps.
+        public var saves: UInt64 = 0
+        /// When the last successful dump ended, in seconds since 1970. Before the first one, this
+        /// is the start of the node.
+        public var lastSaveS: Int64
+        public var lastFailed = false
+        /// How long the last dump took, whether it succeeded or not.
+        public var lastTookMs: UInt64?
+        /// When the running dump began; nil if none is running.
+        public var beganMs: UInt64?
+        /// How many changes since the start of the node, on all shards, the last successful dump
+        /// contains.
+        public var changesSaved: UInt64 = 0
+
+        public init(lastSaveS: Int64) { self.lastSaveS = lastSaveS }
+    }
+
+    private struct Run {
+        /// Shards that have not finished.
+        var missing: Int
+        var beganMs: UInt64
+        /// How many changes the shards had made when they began.
+        var changes: UInt64 = 0
+        var leftOut = 0
+        /// How many records each database has, on the shards that have begun.
+        var counts: [UInt64: Int] = [:]
+    }
+
+    @safe private struct State {
+        var run: Run?
+        var figures: Figures
+    }
+
+    public let path: String
+    private let dialect: RDBDialect
+    private let shards: Int
+    private let worker: WorkerPool
+    private let signals: UnsafeMutablePointer<SnapshotSignals>
+    private let wakers: [Waker]
+    private let log: Logger
+    private let state: Guarded<State>
+    /// Used only by the worker.
+    private var file: DumpExport?
+    private var failure: SystemError?
+
+    init(
+        to path: String, _ dialect: RDBDialect, startedS: Int64,
+        signals: UnsafeMutablePointer<SnapshotSignals>,
+        worker: WorkerPool, wakers: [Waker], log: Logger
+    ) {
+        self.path = path
+        self.dialect = dialect
+        shards = wakers.count
+        self.worker = worker
+        unsafe self.signals = unsafe signals
+        self.wakers = wakers
+        self.log = log
+        state = Guarded(State(figures: Figures(lastSaveS: startedS)))
+    }
+
+    public var figures: Figures { state.withLock { $0.figures } }
+
+    /// Begins a dump and returns its number; nil if one is running.
+    public func request(at nowMs: UInt64, libraries: [[UInt8]]) -> UInt64? {
+        let isStarted = state.withLock { state in
+            guard state.run == nil else { return false }
+            state.run = Run(missing: shards, beganMs: nowMs)
+            state.figures.beganMs = nowMs
+            return true
+        }
+        guard isStarted else { return nil }
+        // The file must be open before a shard hands over rows.
+        WorkerStep.submit(to: worker) { [self] in open(libraries) }
+        let number = unsafe signals.pointee.dump.add(1, ordering: .releasing).newValue
+        wakeAll()
+        return number
+    }
+
+    private func wakeAll() { for waker in wakers { waker.wake() } }
+
+    // MARK: Called by shards
+
+    /// A shard begins. `counts` has its records in each database, and `leftOut` those in tables
+    /// that are not databases.
+    public func begin(_ counts: [(database: UInt64, records: Int)], leftOut: Int, changes: UInt64) {
+        state.withLock { state in
+            for (database, records) in counts {
+                state.run?.counts[database, default: 0] += records
+            }
+            state.run?.leftOut += leftOut
+            state.run?.changes &+= changes
+        }
+    }
+
+    /// Gives rows to the worker, which writes them and returns them to the shard's inbox. False:
+    /// the worker's queue is full.
+    public func add(_ rows: DumpRowsJob.Place) -> Bool {
+        unsafe DumpRowsJob.submit(rows, to: worker, for: self)
+    }
+
+    /// A shard has finished, and all its rows have been returned.
+    public func walked() {
+        let isLast = state.withLock { state in
+            guard let missing = state.run?.missing else { return false }
+            state.run?.missing = missing - 1
+            return missing == 1
+        }
+        if isLast { WorkerStep.submit(to: worker) { [self] in finish() } }
+    }
+
+    // MARK: The worker's side
+
+    private func open(_ libraries: [[UInt8]]) {
+        failure = nil
+        do throws(SystemError) { file = try DumpExport(path, dialect, libraries: libraries) } catch
+        { failure = error }
+    }
+
+    public func write(_ rows: DumpRows) {
+        defer { rows.clear() }
+        guard failure == nil, let file else { return }
+        if file.database != rows.database {
+            let records = state.withLock { $0.run?.counts[rows.database] }
+            file.select(rows.database, records: records ?? 0)
+        }
+        do throws(SystemError) {
+            try rows.each { (row) throws(SystemError) in try file.add(row) }
+        } catch {
+            failure = error
+        }
+    }
+
+    private func finish() {
+        var written = 0
+        if failure == nil, let file {
+            do throws(SystemError) {
+                try file.end()
+                written = file.written
+            } catch {
+                failure = error
+            }
+        }
+        if failure != nil { file?.abandon() }
+        file = nil
+        guard let run = state.withLock({ $0.run }) else { return }
+        let tookMs = Clock.monotonicMs() &- run.beganMs
+        if let failure {
+            log.error("save failed", ("file", path), ("error", "\(failure)"))
+        } else {
+            log.info("saved", ("file", path), ("records", written), ("ms", tookMs))
+            if run.leftOut > 0 {
+                log.warn(
+                    "not saved", ("records", run.leftOut), ("why", DumpNames.leftOut))
+            }
+        }
+        let isGood = failure == nil
+        state.withLock { state in
+            if isGood {
+                state.figures.saves += 1
+                state.figures.lastSaveS = Int64(Clock.wallMs()) / 1000
+                state.figures.changesSaved = run.changes
+            }
+            state.figures.lastFailed = !isGood
+            state.figures.lastTookMs = tookMs
+            state.figures.beganMs = nil
+            state.run = nil
+        }
+        unsafe signals.pointee.dumpsEnded.add(1, ordering: .releasing)
+        wakeAll()
+    }
+}

@@ -1,0 +1,57 @@
+public import Keyspace
+
+/// The targets of SELECT: a database by its number, or a table by its name.
+public enum RESPDatabases {
+    /// The default number of databases in Redis.
+    @inlinable public static var count: Int { 16 }
+
+    /// A word without a letter is meant as a number, so a table named `3` is never mistaken for
+    /// `db3`.
+    public static func isName(_ word: UnsafeRawBufferPointer) -> Bool {
+        unsafe word.prefix(Tables.nameBytesMax).contains { ($0 | 0x20) &- 0x61 < 26 }
+    }
+}
+
+extension Store {
+    /// The word that selects a table: its database's number, or else its name. nil: there is none.
+    public mutating func selectArgument(of table: TableNumber) -> String? {
+        learn(table)
+        guard table >= ReservedTable.count, let name = unsafe tables.name(table),
+            unsafe RESPDatabases.isName(name)
+        else { return nil }
+        let bytes = unsafe Array(name)
+        return DumpNames.database(of: bytes).map { "\($0)" }
+            ?? String(decoding: bytes, as: UTF8.self)
+    }
+
+    /// The table of a database, created if needed; nil: there is no such database. The database is
+    /// looked up in the space of `beside`, the client's current table. So a client with an API key
+    /// stays in its private space.
+    public mutating func databaseTable(_ database: Int64, beside: TableNumber? = nil)
+        -> TableNumber?
+    {
+        guard database >= 0, database < Int64(RESPDatabases.count) else { return nil }
+        var name = Tables.databaseName(database)
+        let space = beside.map { self.space(of: $0) } ?? .shared
+        return name.withUTF8 { name in
+            let name = UnsafeRawBufferPointer(name)
+            guard space != .shared else { return unsafe table(name, adding: true) }
+            if let known = unsafe tables.number(of: name, in: space) { return known }
+            return unsafe registry.number(
+                of: name, in: space, adding: true, updating: &tables)
+        }
+    }
+}
+
+extension Tables {
+    static func databaseName(_ database: Int64) -> String {
+        database == 0 ? "default" : "db\(database)"
+    }
+
+    /// The table of a database, if it was ever used.
+    public func number(ofDatabase database: Int64) -> TableNumber? {
+        guard database >= 0, database < Int64(RESPDatabases.count) else { return nil }
+        var name = Tables.databaseName(database)
+        return name.withUTF8 { unsafe number(of: UnsafeRawBufferPointer($0), in: .shared) }
+    }
+}

@@ -1,0 +1,110 @@
+public import Buffers
+public import Keyspace
+public import Wire
+
+/// The one way to render a long record: for a reply, a listing or an event.
+///
+/// The cost follows the stored value, and a short request can ask for it again and again. So a turn
+/// renders only so much, lengths and texts are cached, and a text that would take too long, or could
+/// never fit client memory, is refused.
+extension Store {
+    public enum Rendering {
+        /// The length of the text, which may come from a cache.
+        case lengthOnly
+        /// The length of a text that the caller writes at once.
+        case exactLength
+        /// The text in shared memory, unless it is short.
+        case text
+    }
+
+    public enum Rendered {
+        case length(Int)
+        case text(SharedBytes)
+        /// The record can only be shown without its value.
+        case tooLong
+        /// Client memory is full, or this turn has rendered enough.
+        case later
+    }
+
+    /// Bounds on what is converted to JSON in one step. Base64 of the longest value always passes.
+    private static var convertedBytesMax: Int { 16 << 20 }
+
+    private static var membersMax: Int { 100_000 }
+
+    private static var elementsMax: Int { 500_000 }
+
+    /// `measure` returns the length of the text, and `write` writes it.
+    public mutating func render(
+        _ form: SharedTexts.Form, _ record: Record, of table: TableNumber, _ wanted: Rendering,
+        mayWait: Bool, measure: () -> Int, write: (inout ByteWriter) -> Void
+    ) -> Rendered {
+        guard record.mayBeLongText else { return .length(measure()) }
+        let name = textName(form, record, of: table)
+        if wanted != .exactLength, let text = replyMemory.texts.find(name) {
+            return wanted == .text ? .text(text) : .length(text.count)
+        }
+        if hasTooManyParts(record) { return .tooLong }
+        let isCopied = record.kind == .json || (form == .value && record.kind == .bytes)
+        let most = textBytesMax(isCopied: isCopied)
+        if let count = replyMemory.texts.length(of: name) {
+            if count > most { return .tooLong }
+            if wanted == .lengthOnly { return .length(count) }
+            if wanted == .text, !hasRoom(forText: count) { return .later }
+        }
+        if !isCopied, record.valueCount > ReplyMemory.inlineBytesMax {
+            if mayWait, replyMemory.hasMadeEnoughText() { return .later }
+            replyMemory.countRendering(record.valueCount)
+        } else if wanted == .text, mayWait, replyMemory.hasMadeEnoughText() {
+            return .later
+        }
+        let count = measure()
+        replyMemory.texts.note(length: count, of: name)
+        if count > most { return .tooLong }
+        guard wanted == .text, count > ReplyMemory.inlineBytesMax else { return .length(count) }
+        return replyMemory.sharedText(name, count: count, write).map { .text($0) } ?? .later
+    }
+
+    /// A text that needs nearly all client memory would wait for ever.
+    public func textBytesMax(isCopied: Bool) -> Int {
+        let fitting = replyMemory.client.bytesMax / 10 * 9
+        return isCopied
+            ? fitting : min(fitting, max(Self.convertedBytesMax, 2 * limits.valueBytesMax))
+    }
+
+    /// Whether a list or a collection is too large even to be measured.
+    public func hasTooManyParts(_ record: Record) -> Bool {
+        if record.kind.isString { return false }
+        let most = textBytesMax(isCopied: false)
+        if record.kind == .list {
+            let list = unsafe ListForm(record.value)
+            return list.count > Self.elementsMax || list.used > most
+        }
+        let members = unsafe Members(record.value)
+        return members.count > Self.membersMax || members.bytes > most
+    }
+
+    public mutating func hasRoom(forText count: Int) -> Bool {
+        guard count > ReplyMemory.inlineBytesMax else { return true }
+        replyMemory.dropUnusedTexts(for: count)
+        if replyMemory.client.hasRoom(count) { return true }
+        replyMemory.callForRoom()
+        return false
+    }
+
+    public mutating func textName(
+        _ form: SharedTexts.Form, _ record: Record, of table: TableNumber
+    ) -> SharedTexts.Name {
+        unsafe SharedTexts.Name(
+            form: form, table: table, hash: keyspace.hashing.hash(table, record.key),
+            stamp: record.revision)
+    }
+}
+
+extension Record {
+    /// Whether the JSON may be too long for a message. The longest escape, `\u0000`, has six bytes.
+    @inlinable @inline(__always)
+    public var mayBeLongText: Bool {
+        valueCount > ReplyMemory.inlineBytesMax / 6
+            && (kind != .json || valueCount > ReplyMemory.inlineBytesMax)
+    }
+}

@@ -1,0 +1,89 @@
+public import Keyspace
+
+/// Which tables are strong, and what that means on a single node: a write is synced before a client
+/// sees it. In a cluster, see the drafts of strong requests.
+extension Store {
+    /// The table's own setting, or else `--consistency`.
+    public mutating func consistency(of table: TableNumber) -> TableConsistency {
+        learn(table)
+        let own = tables[table].consistency
+        guard own == .inherited else { return own }
+        return limits.isStrongByDefault && table >= ReservedTable.count ? .strong : .eventual
+    }
+
+    /// Called when the settings of tables have changed, or `--eviction`, which spares strong tables.
+    @inline(never)
+    public mutating func noteStrongTables(evicts: Bool) {
+        limits.evicts = evicts
+        keyspace.use(limits.evicts ? .lru : .none)
+        hasStrongTables = limits.isStrongByDefault
+        for table in 0..<TableNumber(tables.count) {
+            let isStrong = consistency(of: table) == .strong
+            if isStrong { hasStrongTables = true }
+            if limits.evicts { keyspace.keep(table, isStrong) }
+        }
+    }
+
+    @inline(never)
+    public mutating func syncIfStrong(_ table: TableNumber) {
+        if consistency(of: table) == .strong { syncBeforeRevealing() }
+    }
+
+    /// Makes the shard behave as with `--fsync always` until its writes so far are on the disk.
+    public mutating func syncBeforeRevealing() {
+        guard !isInCluster, let journal = unsafe journal else { return }
+        commitPoint.waitForDisk(until: keyspace.position)
+        unsafe journal.pointee.wantSync(upTo: keyspace.position, from: 0)
+    }
+}
+
+/// Finds tables and shards.
+extension Store {
+    /// The number of a table, from this shard's copy of the tables or, if the name is new here,
+    /// from the registry.
+    @inlinable
+    public mutating func table(_ name: UnsafeRawBufferPointer, adding: Bool) -> TableNumber? {
+        if let known = unsafe tables.number(of: name, in: .shared),
+            !tables[known].isAwaited
+        {
+            return known
+        }
+        return unsafe registry.number(of: name, adding: adding, updating: &tables)
+    }
+
+    public mutating func table(_ space: Space, _ name: UnsafeRawBufferPointer) -> TableNumber? {
+        if let known = unsafe tables.number(of: name, in: space),
+            !tables[known].isAwaited
+        {
+            return known
+        }
+        return unsafe registry.number(
+            of: name, in: space, adding: true, updating: &tables)
+    }
+
+    @inlinable
+    public mutating func tableName(_ table: TableNumber) -> UnsafeRawBufferPointer {
+        unsafe tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
+    }
+
+    /// The shard that has a key.
+    @inlinable
+    public mutating func shard(of key: UnsafeRawBufferPointer, in table: TableNumber) -> Int {
+        guard shardCount > 1 else { return shard }
+        // No record has a key this long, and hashing megabytes would stall the shard.
+        guard key.count <= Key.bytesMax else { return 0 }
+        let slot = unsafe Slot.of(key, offset: tables[table].slotOffset)
+        return Slot.shard(ofGroup: Slot.group(slot), shards: shardCount)
+    }
+
+    public mutating func space(of table: TableNumber) -> Space {
+        learn(table)
+        return tables[table].space
+    }
+
+    /// Whether the cluster has to agree on the reads and writes of a table.
+    @inlinable
+    public mutating func isStrong(_ table: TableNumber) -> Bool {
+        isInCluster && consistency(of: table) == .strong
+    }
+}

@@ -1,0 +1,147 @@
+public import Keyspace
+public import Wire
+
+/// A change as subscribers receive it:
+/// `{"event":"Updated","table":"t","key":"k","value":{the record}}`. Other events have the
+/// `version` of the change instead of a value. A record that is sent because a client has
+/// subscribed has `"initial":true`. `"changes"` lists the changed members of a hash, a set or a
+/// sorted set. The record of a long collection is sent without its value.
+@safe public struct EventText {
+    private static let eventName: StaticString = "{\"event\":\""
+    private static let tableName: StaticString = "\",\"table\":"
+    private static let keyName: StaticString = ",\"key\":"
+    private static let initial: StaticString = ",\"initial\":true"
+    private static let valueName: StaticString = ",\"value\":"
+    private static let versionName: StaticString = ",\"version\":"
+    private static let changesName: StaticString = ",\"changes\":"
+
+    public let kind: Change.Kind
+    public let table: UnsafeRawBufferPointer
+    public let key: UnsafeRawBufferPointer
+    /// The record after an update.
+    public let record: Record?
+    public let owner: UnsafeRawBufferPointer
+    public let version: UInt64
+    let isInitial: Bool
+    /// The edits to a collection, in the format of `MemberEdits`; empty if they are unknown.
+    var edits = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    var editedKind = ValueKind.hash
+    /// The record's value is too long to be shown.
+    public var isTooLong = false
+
+    public init(
+        _ kind: Change.Kind, table: UnsafeRawBufferPointer, record: Record,
+        owner: UnsafeRawBufferPointer, version: UInt64, isInitial: Bool = false
+    ) {
+        self.kind = kind
+        unsafe self.table = unsafe table
+        unsafe key = unsafe record.key
+        self.record = kind == .updated ? record : nil
+        unsafe self.owner = unsafe owner
+        self.version = version
+        self.isInitial = isInitial
+    }
+
+    /// For a key that no longer exists.
+    public init(gone key: UnsafeRawBufferPointer, table: UnsafeRawBufferPointer, version: UInt64) {
+        kind = .deleted
+        unsafe self.table = unsafe table
+        unsafe self.key = unsafe key
+        record = nil
+        unsafe owner = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        self.version = version
+        isInitial = false
+    }
+
+    private var word: StaticString {
+        switch kind {
+        case .updated: "Updated"
+        case .deleted: "Deleted"
+        case .expired: "Expired"
+        case .evicted: "Evicted"
+        }
+    }
+
+    public var detail: RecordText.Detail {
+        if isTooLong { return .tooLong }
+        guard unsafe !edits.isEmpty, let record else { return .whole }
+        return record.valueCount >= LateEvents.collectionBytesMin ? .withoutValue : .whole
+    }
+
+    /// Exactly how many bytes `write` writes.
+    public var byteCount: Int {
+        var count =
+            unsafe Self.eventName.utf8CodeUnitCount + word.utf8CodeUnitCount
+            + Self.tableName.utf8CodeUnitCount + LooseText.byteCount(table)
+            + Self.keyName.utf8CodeUnitCount + LooseText.byteCount(key) + 1
+        if isInitial { count += Self.initial.utf8CodeUnitCount }
+        if unsafe !edits.isEmpty {
+            unsafe count +=
+                Self.changesName.utf8CodeUnitCount + MembersText.changesCount(edits, editedKind)
+        }
+        if let record {
+            unsafe count +=
+                Self.valueName.utf8CodeUnitCount
+                + RecordText.byteCount(record, owner: owner, detail)
+        } else {
+            count += Self.versionName.utf8CodeUnitCount + ByteWriter.decimalDigits(of: version)
+        }
+        return count
+    }
+
+    /// Writes the event as one line. Raw line breaks in a value can only be between its tokens;
+    /// they become spaces.
+    public func write(into writer: inout ByteWriter) {
+        let start = writer.count
+        writer.write(Self.eventName)
+        writer.write(word)
+        writer.write(Self.tableName)
+        unsafe LooseText.write(table, into: &writer)
+        writer.write(Self.keyName)
+        unsafe LooseText.write(key, into: &writer)
+        if isInitial { writer.write(Self.initial) }
+        if unsafe !edits.isEmpty {
+            writer.write(Self.changesName)
+            unsafe MembersText.writeChanges(edits, editedKind, into: &writer)
+        }
+        if let record {
+            writer.write(Self.valueName)
+            unsafe RecordText.write(
+                record, owner: owner, detail, into: &writer)
+        } else {
+            writer.write(Self.versionName)
+            writer.write(decimal: version)
+        }
+        writer.write(byte: 0x7D)
+        let written = unsafe UnsafeMutableRawBufferPointer(
+            mutating: UnsafeRawBufferPointer(writer.written))
+        unsafe EventStream.flatten(UnsafeMutableRawBufferPointer(rebasing: written[start...]))
+    }
+}
+
+/// The data line of a long event. Each stream sends a part of it.
+public enum LongEvent {
+    /// The lengths of `data: ` and of the empty line after the text.
+    @inlinable public static var dataPrefix: Int { 6 }
+    @inlinable public static var dataSuffix: Int { 2 }
+    private static let chunkEnd = 2
+
+    public static func count(_ text: Int) -> Int { text + EventStream.dataOverhead + chunkEnd }
+
+    public static func write(into writer: inout ByteWriter, _ text: (inout ByteWriter) -> Void) {
+        writer.write("data: ")
+        text(&writer)
+        writer.write("\n\n")
+        HTTPChunkWriter.tail(into: &writer)
+    }
+
+    /// The part that a stream of Server-Sent Events sends.
+    public static func data(_ count: Int, isChunk: Bool) -> Range<Int> {
+        0..<(isChunk ? count : count - chunkEnd)
+    }
+
+    /// The part that a WebSocket message contains.
+    public static func json(_ count: Int) -> Range<Int> {
+        dataPrefix..<(count - dataSuffix - chunkEnd)
+    }
+}

@@ -1,0 +1,269 @@
+public import Keyspace
+public import Wire
+
+/// A record as HTTP and streams show it:
+/// `{"value":V,"version":1,"timestamp":ms,"owner":"alice"}`, then `"expires_at":ms` when it has
+/// one, and `"encoding":"base64"` when the value is bytes that are not UTF-8.
+///
+/// A JSON value is copied as it was sent. A record without an owner has `"owner":null`.
+public enum RecordText {
+    public enum Detail {
+        case whole, withoutValue
+        /// `"too_long":true` stands in place of the value.
+        case tooLong
+    }
+
+    private static let tooLong: StaticString = "\"too_long\":true,"
+    @usableFromInline static let valueName: StaticString = "{\"value\":"
+    @usableFromInline static let versionName: StaticString = ",\"version\":"
+    private static let versionNameAlone: StaticString = "\"version\":"
+    @usableFromInline static let timestampName: StaticString = ",\"timestamp\":"
+    @usableFromInline static let ownerName: StaticString = ",\"owner\":"
+    private static let expiryName: StaticString = ",\"expires_at\":"
+    private static let encoding: StaticString = ",\"encoding\":\"base64\""
+    private static let null: StaticString = "null"
+
+    /// The size of the fixed text of every record: four member names and the closing brace.
+    @inlinable static var frameCount: Int {
+        valueName.utf8CodeUnitCount + versionName.utf8CodeUnitCount
+            + timestampName.utf8CodeUnitCount + ownerName.utf8CodeUnitCount + 1
+    }
+
+    /// Exactly how many bytes `write` writes. `owner` is the name of the record's owner, or empty
+    /// if it has none.
+    public static func byteCount(
+        _ record: Record, owner: UnsafeRawBufferPointer, _ detail: Detail = .whole
+    ) -> Int {
+        var count =
+            detail == .whole
+            ? frameCount + valueCount(record) : frameCount - valueName.utf8CodeUnitCount
+        if detail == .tooLong { count += tooLong.utf8CodeUnitCount }
+        count +=
+            ByteWriter.decimalDigits(of: record.version)
+            + ByteWriter.decimalDigits(of: UInt64(record.timestamp.magnitude))
+        unsafe count += owner.isEmpty ? null.utf8CodeUnitCount : LooseText.byteCount(owner)
+        let expiresAt = record.expiresAt
+        if expiresAt != 0 {
+            count += expiryName.utf8CodeUnitCount + decimalCount(expiresAt)
+        }
+        return count
+    }
+
+    public static func write(
+        _ record: Record, owner: UnsafeRawBufferPointer, _ detail: Detail = .whole,
+        into writer: inout ByteWriter
+    ) {
+        var isEncoded = false
+        if detail != .whole {
+            // The other members are unchanged, except that the opening brace replaces the first
+            // comma.
+            writer.write(byte: UInt8(ascii: "{"))
+            if detail == .tooLong { writer.write(tooLong) }
+            writer.write(versionNameAlone)
+        } else {
+            writer.write(valueName)
+            isEncoded = writeValue(record, into: &writer)
+            writer.write(versionName)
+        }
+        writer.write(decimal: record.version)
+        writer.write(timestampName)
+        writer.write(decimal: UInt64(record.timestamp.magnitude))
+        writer.write(ownerName)
+        if unsafe owner.isEmpty {
+            writer.write(null)
+        } else {
+            unsafe LooseText.write(owner, into: &writer)
+        }
+        let expiresAt = record.expiresAt
+        if expiresAt != 0 {
+            writer.write(expiryName)
+            writer.write(decimal: Int(expiresAt))
+        }
+        if isEncoded { writer.write(encoding) }
+        writer.write(byte: 0x7D)
+    }
+
+    // MARK: The common case
+
+    /// The writer's capacity for a version. The text that follows a version is longer, so there is
+    /// always this much room.
+    @inlinable static var versionBytesMax: Int { 24 }
+
+    /// The text size of a record whose value is JSON and that does not expire; nil for any other
+    /// record. The owner's name must need no escapes.
+    @inlinable @inline(__always)
+    public static func plainByteCount(_ record: Record, ownerCount: Int, versionDigits: Int) -> Int?
+    {
+        guard record.kind == .json, record.expiresAt == 0,
+            DigitText.isTime(UInt64(bitPattern: record.timestamp))
+        else { return nil }
+        return frameCount &+ record.valueCount &+ ownerCount &+ versionDigits &+ 15
+    }
+
+    /// Writes a plain record as `write` does, but without checking for room at each step. The
+    /// caller provides `plainByteCount` bytes and a few spare ones, which are overwritten.
+    @unsafe @inlinable @inline(__always)
+    public static func writePlain(
+        _ record: Record, owner: UnsafeRawBufferPointer, to start: UnsafeMutableRawPointer
+    ) {
+        var place = unsafe start
+        @inline(__always) func put(_ text: StaticString) {
+            unsafe place.copyMemory(from: text.utf8Start, byteCount: text.utf8CodeUnitCount)
+            unsafe place += text.utf8CodeUnitCount
+        }
+        put("{\"value\":")
+        let value = unsafe record.value
+        if let from = value.baseAddress {
+            unsafe place.copyMemory(from: from, byteCount: value.count)
+        }
+        unsafe place += value.count
+        put(",\"version\":")
+        var version = unsafe ByteWriter(
+            place.assumingMemoryBound(to: UInt8.self), capacity: versionBytesMax)
+        version.write(decimal: record.version)
+        unsafe place += version.count
+        put(",\"timestamp\":")
+        unsafe DigitText.writeTime(UInt64(bitPattern: record.timestamp), to: place)
+        unsafe place += 13
+        put(",\"owner\":\"")
+        if let from = owner.baseAddress {
+            unsafe place.copyMemory(from: from, byteCount: owner.count)
+        }
+        unsafe place += owner.count
+        put("\"}")
+    }
+
+    // MARK: The value
+
+    /// The size of the value by itself: bytes and JSON as they were sent, all else as JSON.
+    public static func byteCount(valueOf record: Record) -> Int {
+        record.kind.isString ? record.valueCount : valueCount(record)
+    }
+
+    public static func write(valueOf record: Record, into writer: inout ByteWriter) {
+        if record.kind.isString { return unsafe writer.write(record.value) }
+        // The size of a binary list includes the `encoding` member, which is not written here.
+        // Spaces fill the gap.
+        guard writeValue(record, into: &writer) else { return }
+        for _ in 0..<encoding.utf8CodeUnitCount { writer.write(byte: 0x20) }
+    }
+
+    /// The size of the value, with the member `encoding` if it needs one.
+    @inline(__always)
+    private static func valueCount(_ record: Record) -> Int {
+        switch record.kind {
+        case .json: record.valueCount
+        case .bytes: unsafe bytesCount(record.value)
+        case .list: unsafe listCount(record.value)
+        case .hash, .set, .sortedSet: unsafe membersCount(record.value)
+        }
+    }
+
+    @inline(never)
+    private static func membersCount(_ value: UnsafeRawBufferPointer) -> Int {
+        let (count, isEncoded) = unsafe MembersText.byteCount(value)
+        return isEncoded ? count + encoding.utf8CodeUnitCount : count
+    }
+
+    @inline(never)
+    private static func bytesCount(_ bytes: UnsafeRawBufferPointer) -> Int {
+        if unsafe UTF8Text.isValid(bytes) { return unsafe JSONString.encodedCount(bytes) }
+        return Base64.encodedCount(bytes.count, .standard) + 2 + encoding.utf8CodeUnitCount
+    }
+
+    /// Returns whether the value was written in base64.
+    @inline(__always)
+    private static func writeValue(_ record: Record, into writer: inout ByteWriter) -> Bool {
+        switch record.kind {
+        case .json: unsafe writer.write(record.value)
+        case .bytes: return unsafe writeBytes(record.value, into: &writer)
+        case .list: return unsafe writeList(record.value, into: &writer)
+        case .hash, .set, .sortedSet: return unsafe MembersText.write(record.value, into: &writer)
+        }
+        return false
+    }
+
+    @inline(never)
+    private static func writeBytes(
+        _ bytes: UnsafeRawBufferPointer, into writer: inout ByteWriter
+    ) -> Bool {
+        if unsafe UTF8Text.isValid(bytes) {
+            let count = unsafe JSONString.encodedCount(bytes)
+            let room = unsafe UnsafeMutableRawBufferPointer(
+                start: writer.reserve(count), count: count)
+            _ = unsafe JSONString.encode(bytes, into: room)
+            return false
+        }
+        writer.write(byte: 0x22)
+        let count = Base64.encodedCount(bytes.count, .standard)
+        let room = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(count), count: count)
+        _ = unsafe Base64.encode(bytes, .standard, into: room)
+        writer.write(byte: 0x22)
+        return true
+    }
+
+    // MARK: Lists
+
+    /// Whether all elements are text. If not, all are written in base64.
+    private static func isText(_ list: ListForm) -> Bool {
+        var place = 0
+        while place < list.used {
+            let (bytes, next) = unsafe list.element(at: place)
+            guard unsafe UTF8Text.isValid(bytes) else { return false }
+            place = next
+        }
+        return true
+    }
+
+    @inline(never)
+    private static func listCount(_ value: UnsafeRawBufferPointer) -> Int {
+        let list = unsafe ListForm(value)
+        let isText = isText(list)
+        var count = 2 + max(0, list.count - 1)
+        var place = 0
+        while place < list.used {
+            let (bytes, next) = unsafe list.element(at: place)
+            if isText {
+                unsafe count += JSONString.encodedCount(bytes)
+            } else {
+                count += Base64.encodedCount(bytes.count, .standard) + 2
+            }
+            place = next
+        }
+        return isText ? count : count + encoding.utf8CodeUnitCount
+    }
+
+    @inline(never)
+    private static func writeList(
+        _ value: UnsafeRawBufferPointer, into writer: inout ByteWriter
+    ) -> Bool {
+        let list = unsafe ListForm(value)
+        let isText = isText(list)
+        writer.write(byte: UInt8(ascii: "["))
+        var place = 0
+        while place < list.used {
+            if place > 0 { writer.write(byte: UInt8(ascii: ",")) }
+            let (bytes, next) = unsafe list.element(at: place)
+            if isText {
+                let count = unsafe JSONString.encodedCount(bytes)
+                let room = unsafe UnsafeMutableRawBufferPointer(
+                    start: writer.reserve(count), count: count)
+                _ = unsafe JSONString.encode(bytes, into: room)
+            } else {
+                writer.write(byte: 0x22)
+                let count = Base64.encodedCount(bytes.count, .standard)
+                let room = unsafe UnsafeMutableRawBufferPointer(
+                    start: writer.reserve(count), count: count)
+                _ = unsafe Base64.encode(bytes, .standard, into: room)
+                writer.write(byte: 0x22)
+            }
+            place = next
+        }
+        writer.write(byte: UInt8(ascii: "]"))
+        return !isText
+    }
+
+    private static func decimalCount(_ number: Int64) -> Int {
+        (number < 0 ? 1 : 0) + ByteWriter.decimalDigits(of: number.magnitude)
+    }
+}
