@@ -215,8 +215,12 @@ let package = Package(
         .testTarget(
             name: "NodeTests",
             dependencies: [
-                "Node", "Wire", "Keyspace", "Identity", "Machine", "Reference", "Options", "TLS",
+                "Node", "Storage", "Wire", "Keyspace", "Identity", "Machine", "Reference",
+                "Options", "TLS",
             ],
+            swiftSettings: testing),
+        .testTarget(
+            name: "StorageTests", dependencies: ["Storage", "Buffers", "Keyspace", "Identity"],
             swiftSettings: testing),
         .testTarget(name: "OptionsTests", dependencies: ["Options"], swiftSettings: testing),
         .testTarget(

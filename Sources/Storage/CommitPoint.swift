@@ -4,7 +4,7 @@ public import Keyspace
 ///
 /// No message that reveals a write leaves the shard before the write is safe. A write is usually
 /// safe at the end of its turn, when it is in the log's file. Then replies are written as they
-/// come, and leave after `Shard.commit`. Where the disk has to confirm the write first, that takes
+/// come, and leave after the shard's commit. Where the disk has to confirm the write first, that takes
 /// longer. Then a reply that reveals the write is *held*: it is kept as a message between shards,
 /// and released when the write's position is safe. Messages are released in the order of their
 /// positions.

@@ -1,9 +1,10 @@
 import Testing
 
 /// The parts of `Shard`: the property, the file that declares its members, and the folder that owns it.
-/// Swift has no access level for a folder, so this test stands in for one.
+/// Swift has no access level for a folder, so this test stands in for one. The store is a module.
 private let parts: [String: String] = [
-    "turn": "Shard/Turn", "transport": "Transport/Transport", "store": "Store/Store",
+    "turn": "Shard/Turn", "transport": "Transport/Transport", "peers": "Cluster/Peers",
+    "transactions": "Store/OpenTransactions",
     "snapshots": "Durability/Snapshots", "mail": "Mail/Mail", "streams": "Streams/Streams",
     "accounts": "Accounts/Accounts", "http": "HTTP/HTTPState", "figures": "Operations/Figures",
     "resp": "RESP/RESPState",
@@ -20,25 +21,21 @@ private let allowedFolders: [String: [String]] = [
     "transport.lineNumbers": ["Operations", "Store", "Streams"],
     "transport.openCount": ["Operations"],
     "transport.pool": ["Operations"],
-    // RESP replies share cached record texts with HTTP and streams.
-    "transport.room": ["RESP"],
     // Frames of HTTP/2 go from a session to its line.
     "transport.carriers": ["HTTP2"], "transport.frameRoom": ["HTTP2"],
     // Records are fetched while the driver still has the batch; streams send frames without a copy.
     "transport.driver": ["HTTP", "Store", "Streams"],
 
-    "store.keyspace": [], "store.tables": [], "store.owners": [], "store.registry": [],
-    "store.commitPoint": [], "store.durability": [],
-    "store.contentTypes": ["Cluster", "Durability", "Tables"],
-    "store.ownSpaceKeys": ["Durability", "Operations"],
-    "store.keeper": ["Cluster", "Durability"], "store.isJournalBehind": ["Durability", "RESP"],
-    // The cluster replicates a shard's records to other nodes.
-    "store.peers": ["Cluster", "Durability", "Operations"],
-    "store.logMark": ["RESP"], "store.heldTables": ["Streams"],
-    "store.locks": ["Cluster", "RESP"], "store.transactions": ["Durability", "RESP"],
-    // Fields that expire have an event of their own, and change the figures without a write.
-    "store.expiresFields": ["RESP"], "figures.isMeasured": ["Store"],
-    "figures.measuredPosition": ["Store"],
+    "peers.exchange": ["Operations"],
+    "peers.gate": ["RESP"],
+    "peers.isNew": ["Durability"],
+    "transactions.activeWriters": ["Durability", "RESP"],
+    "transactions.blocksAllWriters": ["Durability", "RESP"],
+    "transactions.blocksLongWriters": ["Durability", "RESP"],
+    "transactions.locks": ["Cluster", "RESP"],
+    "transactions.longUsers": ["RESP"],
+    "transactions.longWriters": ["Durability", "RESP"],
+    "transactions.unlockedKeys": ["RESP"],
 
     // A dump iterates over the records in the same way as a snapshot.
     "snapshots.dump": ["RDB"],
@@ -49,7 +46,7 @@ private let allowedFolders: [String: [String]] = [
 
     // The subscriptions of a WebSocket are a stream in another format.
     "streams.audience": ["Operations", "Transport", "WebSocket"],
-    "streams.publisher": ["Cluster", "Mail", "Store", "Tables"],
+    "streams.publisher": ["Mail"],
 
     "accounts.authenticator": [], "accounts.rates": ["HTTP", "Tables", "WebSocket"],
     "accounts.desk": ["Cluster", "Database", "Durability"], "accounts.keyRing": ["Cluster"],
@@ -61,16 +58,15 @@ private let allowedFolders: [String: [String]] = [
     "http.aheadHashes": ["RESP"], "http.okHead": ["Tables"], "http.listingSerial": ["Tables"],
     "http.socketSerial": ["WebSocket"], "http.plainTable": ["Tables"],
 
-    // The store tells a command which write its reply reveals.
-    "resp.revealedWrite": ["Store"], "resp.stalled": ["Mail"], "resp.continues": ["Store"],
+    "resp.stalled": ["Mail"], "resp.continues": ["Store"],
 ]
 
-/// `self.store.keeper` and `shard.store.keeper` count, `start.accounts.jwtKey` does not. Swift
+/// `self.peers.isNew` and `shard.peers.isNew` count, `start.accounts.jwtKey` does not. Swift
 /// compiles a literal anew each time it is evaluated, so it stands here.
 nonisolated(unsafe) private let memberUse =
     /(?:^|[^\w.]|\bself\.|\bshard\.)([a-z]\w*)\.(?:pointee\.)?([a-z]\w*)/
 
-/// The members of parts that one line of code names, such as "store.keeper".
+/// The members of parts that one line of code names, such as "peers.isNew".
 private func uses(in line: Substring, of members: [String: Set<String>]) -> [String] {
     // The regular expression is slow, and most lines name no part.
     guard members.keys.contains(where: { Tree.has(line, $0 + ".") }) else { return [] }
@@ -111,13 +107,13 @@ private func uses(in line: Substring, of members: [String: Set<String>]) -> [Str
     }
 
     @Test func `a planted breach is found`() {
-        let planted: [Substring] = ["        if store.keeper == nil { transport.freeCount += 1 }"]
+        let planted: [Substring] = ["        if peers.isNew { transport.freeCount += 1 }"]
         let found = Self.breaches(in: planted, folder: "Tables")
-        #expect(found == ["store.keeper", "transport.freeCount"])
+        #expect(found == ["peers.isNew", "transport.freeCount"])
         #expect(Self.breaches(in: planted, folder: "Shard").isEmpty)
         #expect(Self.breaches(in: ["resp.pointee.mutes"], folder: "Store") == ["resp.mutes"])
         #expect(
-            Self.breaches(in: ["// store.keeper", "start.store.keeper"], folder: "RESP").isEmpty)
+            Self.breaches(in: ["// peers.isNew", "start.peers.isNew"], folder: "RESP").isEmpty)
     }
 
     @Test func `a shard is made of at most 15 parts and settings`() {

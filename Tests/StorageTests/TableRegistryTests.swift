@@ -2,7 +2,6 @@ import Keyspace
 import Testing
 
 @testable import Storage
-@testable import Node
 
 @Suite struct `The registry of tables` {
     private func number(

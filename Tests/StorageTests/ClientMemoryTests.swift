@@ -1,7 +1,6 @@
 import Testing
 
 @testable import Buffers
-@testable import Node
 
 @Suite("Memory for clients") struct ClientMemoryTests {
     @Test func `is refused past its bound and there again when it was let go`() {

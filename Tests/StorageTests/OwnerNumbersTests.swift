@@ -3,7 +3,6 @@ import Identity
 import Testing
 
 @testable import Storage
-@testable import Node
 
 extension OwnerNumbers {
     /// A user whose identifier follows from the name.

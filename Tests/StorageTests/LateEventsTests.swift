@@ -2,7 +2,6 @@ import Keyspace
 import Testing
 
 @testable import Storage
-@testable import Node
 
 @Suite("Events of long lists") struct LateEventsTests {
     @Test func `lists that are pushed to all the time take no more and more memory`() {

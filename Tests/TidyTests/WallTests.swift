@@ -1,0 +1,41 @@
+import Testing
+
+/// Rules about the modules below `Node` that the compiler can't check.
+@Suite("Walls around the store") struct WallTests {
+    private static let connectionTypes: Set<Substring> = ["Line", "Connection", "Shard"]
+
+    private static func code(_ line: Substring) -> Substring {
+        line.prefix(upTo: line.firstRange(of: "//")?.lowerBound ?? line.endIndex)
+    }
+
+    private static func namesConnection(_ line: Substring) -> Bool {
+        guard connectionTypes.contains(where: { Tree.has(line, String($0)) }) else { return false }
+        return code(line).split { !$0.isLetter && !$0.isNumber }.contains {
+            connectionTypes.contains($0)
+        }
+    }
+
+    @Test func `the store and the commands name no connection and no shard`() {
+        let files = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
+            $0.hasPrefix("Sources/Storage/") || $0.hasPrefix("Sources/RedisCommands/")
+        }
+        #expect(!files.isEmpty)
+        for path in files {
+            #expect(Tree.lines(path).filter(Self.namesConnection) == [], "\(path)")
+        }
+    }
+
+    @Test func `a planted connection is found`() {
+        #expect(Self.namesConnection("func reply(_ line: Line) {"))
+        #expect(Self.namesConnection("extension Shard {"))
+        #expect(!Self.namesConnection("let journal: ShardJournal  // Shard"))
+    }
+
+    /// A write that bypasses `Store.change` would reach neither the journal nor the subscribers.
+    @Test func `only the store runs a command on its keyspace`() {
+        let running = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
+            !$0.hasPrefix("Sources/Simulation/") && Tree.has(Tree.text($0), "keyspace.run(")
+        }
+        #expect(running == ["Sources/Storage/Store+Changes.swift"])
+    }
+}
