@@ -127,7 +127,7 @@ let package = Package(
             ],
             exclude: [
                 "README.md", "Accounts/README.md", "Cluster/README.md", "Durability/README.md",
-                "HTTP/README.md", "Mail/README.md", "Operations/README.md", "RDB/README.md",
+                "HTTP/README.md", "Mail/README.md", "Operations/README.md",
                 "RESP/Collections/README.md", "RESP/README.md", "RESP/Scripts/README.md",
                 "RESP/Server/README.md", "RESP/Values/README.md", "Shard/README.md",
                 "Store/README.md", "Streams/README.md", "TLS/README.md", "Tables/README.md",

@@ -24,7 +24,7 @@ extension Store {
     private static let copiedBytesMax = 32 << 20
 
     /// Renders a change as text, if it has subscribers.
-    public mutating func record(_ change: Change) {
+    mutating func record(_ change: Change) {
         // Changes in the node's own tables are not published.
         if change.table < ReservedTable.count { return }
         let key = unsafe change.record.key

@@ -107,7 +107,7 @@ extension Store {
         return true
     }
 
-    /// Deletes records of cleared tables, for a limited time each  This begins only when the
+    /// Deletes records of cleared tables, for a limited time each turn. This begins only when the
     /// mark is safe in the log, and the transaction that wrote it, if any, has committed.
     public mutating func continueClearing() {
         guard let due = clearingDueMs, nowMs >= due else { return }

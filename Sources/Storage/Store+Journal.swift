@@ -27,6 +27,10 @@ extension Store {
         where tables[table].space != .shared {
             ownSpaceKeys += keyspace.count(of: table)
         }
+        snapshot.nextMs = nowMs + durability.snapshotEveryMs
+        // This number belongs to an earlier run's snapshot. The shard must not take part in it.
+        unsafe snapshot.number = durability.signals.pointee.number.load(
+            ordering: .relaxed)
     }
 
     /// Writes this turn's records. False: the disk refused, and no reply may reveal them.
@@ -77,7 +81,7 @@ extension Store {
     // MARK: While snapshots fall behind
 
     /// What each user may still log once the log is this far beyond twice its bound.
-    public static var lateBytesMax: Int { 32 << 20 }
+    static var lateBytesMax: Int { 32 << 20 }
 
     public static var heldBack: StaticString {
         "TRYAGAIN you write faster than snapshots shorten the log: try again when this one has ended"

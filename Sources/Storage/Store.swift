@@ -55,13 +55,16 @@ public import Synchronization
     /// Set while the changes being recorded come from expired hash fields.
     var expiresFields = false
     /// Cleared tables whose records are still to be freed, and when that continues.
-    public var clearings: [TableClearing] = []
+    var clearings: [TableClearing] = []
     public var clearingDueMs: UInt64? = nil
 
     public let durability: Durability
     public var commitPoint = CommitPoint()
     /// This shard's log; nil until the files of earlier runs are read.
     public var journal: UnsafeMutablePointer<ShardJournal>? = nil
+    /// This shard's progress through the running snapshot and the running dump.
+    var snapshot = SnapshotWalk()
+    var dump = DumpWalk()
     /// The transaction of the records that are being logged.
     public var logMark = LogMark()
     /// `--fsync always`: a sync is in flight and its result has not been collected.

@@ -37,9 +37,6 @@ private let allowedFolders: [String: [String]] = [
     "transactions.longWriters": ["Durability", "RESP"],
     "transactions.unlockedKeys": ["RESP"],
 
-    // A dump iterates over the records in the same way as a snapshot.
-    "snapshots.dump": ["RDB"],
-
     "mail.pending": [], "mail.backlogs": ["HTTP", "RESP", "Streams"],
     "mail.revealingAnswers": ["RESP", "Store"], "mail.stalledRequests": ["Tables"],
     "mail.askedReads": ["HTTP"], "mail.deferBuffer": ["HTTP", "Transport"],

@@ -25,10 +25,6 @@ extension Shard {
         unsafe store.open(
             loaded.keyspace, loaded.writer, waker: state.pointee.wakers[number],
             evicts: state.pointee.options.evicts)
-        snapshots.nextMs = turn.nowMs + store.durability.snapshotEveryMs
-        // This number belongs to an earlier run's snapshot. The shard must not take part in it.
-        unsafe snapshots.walk.number = store.durability.signals.pointee.number.load(
-            ordering: .relaxed)
         measureKeyspace()
         store.durability.countTakenOver()
         if !isLoading { resumeAwaitingStreams() }

@@ -28,7 +28,7 @@ import Wire
     var transactions = OpenTransactions()
     /// This shard's side of the cluster.
     var peers: Peers
-    /// This shard's part of snapshots and dumps.
+    /// Requests that wait for a snapshot.
     var snapshots = Snapshots()
     /// Messages between this shard and the others, and the replies that are pending.
     var mail: Mail
@@ -154,8 +154,7 @@ import Wire
             if store.tend() { measureKeyspace() }
             tendCluster()
             store.continueClearing()
-            continueSnapshot()
-            continueDump()
+            continueSnapshots()
             announceChanges()
             // The commit point: no reply that reveals a write leaves before this line.
             commit()
@@ -192,7 +191,7 @@ import Wire
         if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }
         if hasLongCommands || hasTransactionWork || hasWaitingWork { return 0 }
         if store.hasChangedKeys { return 0 }
-        if store.hasUpkeep || snapshotContinues || dumpContinues || hasDecided() { return 0 }
+        if store.hasUpkeep || snapshotsContinue || hasDecided() { return 0 }
         if unsafe resp.pointee.channels.hasLeaving { return 0 }
         var wakeMs = transport.timers.nextDeadlineMs
         func wake(by dueMs: UInt64?) {
@@ -220,7 +219,7 @@ import Wire
         }
         wake(by: clusterDueMs)
         wake(by: store.clearingDueMs)
-        wake(by: nextTimedSnapshotMs)
+        if !isLoading { wake(by: store.nextTimedSnapshotMs) }
         wake(by: accounts.usageDueMs)
         wake(by: transport.giveBackDueMs)
         wake(by: unsafe accounts.desk?.pointee.summaryDueMs)

@@ -25,9 +25,9 @@ extension Shard {
             store.isSyncing = isAwaited
             transport.driver.sendInSlices(isAwaited)
         }
-        noteLogGrowth()
+        store.noteLogGrowth()
         noteTrouble()
-        relieveDisk()
+        store.relieveDisk()
         guard store.commitPoint.heldCount > 0 else { return }
         let committed = store.keyspace.position
         releaseHeld()
@@ -99,14 +99,6 @@ extension Shard {
             unsafe postCopy(message, to: target)
         }
         unsafe bytes.deallocate()
-    }
-
-    /// The log's own files may have filled the disk. A snapshot replaces them with a smaller file.
-    private mutating func relieveDisk() {
-        guard let journal = unsafe store.journal, unsafe journal.pointee.isRetrying,
-            unsafe journal.pointee.trouble == .full, hasSnapshotWork
-        else { return }
-        store.requestSnapshot()
     }
 
     /// Reports a change of the disk's state: once in the node's log, and in the metrics.

@@ -10,13 +10,13 @@ import Synchronization
     /// A snapshot is due when the log has grown by this many bytes, and at this interval if the log
     /// has grown at all.
     let snapshotAfterBytes: UInt64
-    public let snapshotEveryMs: UInt64
+    let snapshotEveryMs: UInt64
     /// Threads for all work that waits for the disk.
     let workers: WorkerPool
     public let signals: UnsafeMutablePointer<SnapshotSignals>
     /// Where the worker returns each shard's rows.
-    public let rowsInboxes: [CompletionInbox]
-    public let dumpInboxes: [CompletionInbox]
+    let rowsInboxes: [CompletionInbox]
+    let dumpInboxes: [CompletionInbox]
     /// Where SAVE writes.
     public let dumpPath: String
     public let dumpDialect: RDBDialect
@@ -136,7 +136,7 @@ import Synchronization
     /// configured one, twice the size of the last snapshot, and the memory of the records, because
     /// a snapshot has to read and pack all of them. So a node with many writes does not spend its
     /// time on snapshots.
-    public func snapshotDueBytes(recordBytes: Int) -> UInt64 {
+    func snapshotDueBytes(recordBytes: Int) -> UInt64 {
         unsafe max(
             snapshotAfterBytes, 2 * signals.pointee.bytes.load(ordering: .relaxed),
             UInt64(recordBytes))

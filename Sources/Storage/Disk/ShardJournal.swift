@@ -94,7 +94,7 @@ public import Options
     }
 
     /// See `LogWriter.rotate`.
-    public mutating func rotate() -> Bool { writer.rotate() }
+    mutating func rotate() -> Bool { writer.rotate() }
 
     /// Requests a sync soon, whatever the policy says: up to a position, and of all segments before
     /// `segment`.
@@ -119,7 +119,7 @@ public import Options
     }
 
     /// See `LogWriter.openSequence`.
-    public var openSequence: UInt32 { mutating get { writer.openSequence } }
+    var openSequence: UInt32 { mutating get { writer.openSequence } }
 
     /// See `LogWriter.covers`.
     public mutating func covers(_ end: CommitPosition, from segment: UInt32) -> Bool {

@@ -1,6 +1,6 @@
-public import Journal
-public import Keyspace
-public import Machine
+import Journal
+import Keyspace
+import Machine
 public import Synchronization
 
 /// Takes the node's snapshots: decides when, and owns the file that all shards write to.
@@ -107,7 +107,7 @@ public import Synchronization
 
     /// A shard has begun a new segment of its log. All changes up to `start` are in earlier
     /// segments.
-    public func begin(_ shard: Int, start: CommitPosition, segment: UInt32) {
+    func begin(_ shard: Int, start: CommitPosition, segment: UInt32) {
         let isLast = state.withLock { state in
             state.run?.starts[shard] = start
             state.run?.segments[shard] = segment
@@ -117,23 +117,23 @@ public import Synchronization
     }
 
     /// Called when a shard has scanned all its records.
-    public func walked() { count(then: .calming) }
+    func walked() { count(then: .calming) }
 
     /// Called when a shard has no long writer in progress and blocks new ones.
-    public func calmed() { count(then: .settling) }
+    func calmed() { count(then: .settling) }
 
     /// Called when a shard has no transaction in progress and blocks new ones.
-    public func settled() { count(then: .ending) }
+    func settled() { count(then: .ending) }
 
     /// Called with the log position `end` that covers every change that the shard's scan has seen.
-    public func ended(_ shard: Int, end: CommitPosition) {
+    func ended(_ shard: Int, end: CommitPosition) {
         state.withLock { $0.run?.ends[shard] = end }
         count(then: .syncing)
     }
 
     /// Called when a shard's log is synced up to its `end`. With `logFailure` the log's content is
     /// unknown, so the snapshot fails.
-    public func synced(logFailure: DiskFailure?) {
+    func synced(logFailure: DiskFailure?) {
         let isLast = state.withLock { state in
             if let logFailure { state.run?.failure = logFailure }
             return countDown(&state)
@@ -162,7 +162,7 @@ public import Synchronization
     }
 
     /// Gives rows to the worker, which packs and writes them and returns them to the shard's inbox.
-    public func add(_ rows: RowsJob.Place) -> Bool {
+    func add(_ rows: RowsJob.Place) -> Bool {
         unsafe rows.pointee.snapshotter = Unmanaged.passUnretained(self)
         return unsafe worker.submit(RowsJob.asJob(rows))
     }
@@ -308,12 +308,12 @@ public import Synchronization
 }
 
 /// Rows of a shard on their way to the worker and back.
-@safe public struct RowsJob: WorkerJob {
+@safe struct RowsJob: WorkerJob {
     var job: Job
-    public let rows: SnapshotRows
+    let rows: SnapshotRows
     fileprivate var snapshotter: Unmanaged<Snapshotter>?
 
-    public static func make(shard: Int, _ inbox: CompletionInbox) -> Place {
+    static func make(shard: Int, _ inbox: CompletionInbox) -> Place {
         let place = Place.allocate(capacity: 1)
         unsafe place.initialize(
             to: RowsJob(

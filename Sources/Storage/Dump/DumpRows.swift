@@ -1,5 +1,5 @@
 public import Keyspace
-public import Machine
+import Machine
 
 /// A buffer for records of one database on their way from a shard to the dump's file.
 ///
@@ -9,12 +9,12 @@ public import Machine
 /// ```
 /// kind u8 · key length u16 · value length u32 · expiry i64 · key · value
 /// ```
-@safe public final class DumpRows: @unchecked Sendable {
+@safe final class DumpRows: @unchecked Sendable {
     /// A single large record may take more.
     private static let bytesTarget = 256 << 10
     private static let headBytes = 15
 
-    public var database: UInt64 = 0
+    var database: UInt64 = 0
     private var bytes: UnsafeMutableRawPointer
     private var capacity = DumpRows.bytesTarget
     private var fill = 0
@@ -23,12 +23,12 @@ public import Machine
 
     deinit { unsafe bytes.deallocate() }
 
-    public var isEmpty: Bool { fill == 0 }
+    var isEmpty: Bool { fill == 0 }
 
     /// Whether the next record should go to another buffer.
-    public var isFull: Bool { fill >= Self.bytesTarget }
+    var isFull: Bool { fill >= Self.bytesTarget }
 
-    public func add(_ record: Record) {
+    func add(_ record: Record) {
         let key = unsafe record.key
         let value = unsafe record.value
         let count = Self.headBytes + key.count + value.count
@@ -43,7 +43,7 @@ public import Machine
         fill += count
     }
 
-    public func clear() {
+    func clear() {
         fill = 0
         guard capacity > 4 * Self.bytesTarget else { return }
         // The buffer grew for a large value, and there may never be another one.
@@ -53,7 +53,7 @@ public import Machine
     }
 
     /// Passes the rows to `body`, one after the other.
-    public func each(_ body: (DumpRow) throws(SystemError) -> Void) throws(SystemError) {
+    func each(_ body: (DumpRow) throws(SystemError) -> Void) throws(SystemError) {
         var at = 0
         while at < fill {
             let place = unsafe bytes + at
@@ -113,12 +113,12 @@ public import Machine
 }
 
 /// A buffer of rows on its way from a shard to the worker and back.
-@safe public struct DumpRowsJob: WorkerJob {
+@safe struct DumpRowsJob: WorkerJob {
     var job: Job
-    public let rows: DumpRows
+    let rows: DumpRows
     private var dumper: Unmanaged<Dumper>?
 
-    public static func make(_ inbox: CompletionInbox) -> Place {
+    static func make(_ inbox: CompletionInbox) -> Place {
         let place = Place.allocate(capacity: 1)
         unsafe place.initialize(
             to: DumpRowsJob(
@@ -131,7 +131,7 @@ public import Machine
     }
 
     /// Hands the rows to the worker. False: its queue is full.
-    public static func submit(_ place: Place, to worker: WorkerPool, for dumper: Dumper) -> Bool {
+    static func submit(_ place: Place, to worker: WorkerPool, for dumper: Dumper) -> Bool {
         unsafe place.pointee.dumper = Unmanaged.passUnretained(dumper)
         return unsafe worker.submit(asJob(place))
     }

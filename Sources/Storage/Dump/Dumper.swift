@@ -1,5 +1,5 @@
 import Journal
-public import Machine
+import Machine
 import Synchronization
 
 /// Writes dumps for Redis, for SAVE and BGSAVE. One dump runs at a time, while the node continues
@@ -97,7 +97,7 @@ import Synchronization
 
     /// A shard begins. `counts` has its records in each database, and `leftOut` those in tables
     /// that are not databases.
-    public func begin(_ counts: [(database: UInt64, records: Int)], leftOut: Int, changes: UInt64) {
+    func begin(_ counts: [(database: UInt64, records: Int)], leftOut: Int, changes: UInt64) {
         state.withLock { state in
             for (database, records) in counts {
                 state.run?.counts[database, default: 0] += records
@@ -109,12 +109,12 @@ import Synchronization
 
     /// Gives rows to the worker, which writes them and returns them to the shard's inbox. False:
     /// the worker's queue is full.
-    public func add(_ rows: DumpRowsJob.Place) -> Bool {
+    func add(_ rows: DumpRowsJob.Place) -> Bool {
         unsafe DumpRowsJob.submit(rows, to: worker, for: self)
     }
 
     /// A shard has finished, and all its rows have been returned.
-    public func walked() {
+    func walked() {
         let isLast = state.withLock { state in
             guard let missing = state.run?.missing else { return false }
             state.run?.missing = missing - 1
@@ -131,7 +131,7 @@ import Synchronization
         { failure = error }
     }
 
-    public func write(_ rows: DumpRows) {
+    func write(_ rows: DumpRows) {
         defer { rows.clear() }
         guard failure == nil, let file else { return }
         if file.database != rows.database {

@@ -348,7 +348,7 @@ extension Shard {
         for place in 3..<max(3, words.count) {
             unsafe machine.add(words[place], isKey: place - 3 < keys)
         }
-        return .success(
+        return unsafe .success(
             ScriptRun(
                 machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
                 mayAdminister: mayAdminister, atMs: turn.nowMs, state: state))
