@@ -25,6 +25,22 @@ import Testing
             ])
     }
 
+    @Test func `a PUBLISH does not overtake the notifications of the commands before it`() throws {
+        let server = try NodeShape(io: .uring, shards: 1).start()
+        let (listener, redis) = (try RESPCaller(server), try RESPCaller(server))
+        defer { withExtendedLifetime(server) {} }
+        #expect(try redis.ask("CONFIG", "SET", "notify-keyspace-events", "KAn") == "OK")
+        _ = try listener.ask("SUBSCRIBE", "__keyspace@0__:a")
+        _ = try redis.ask("MULTI")
+        _ = try redis.ask("RPUSH", "a", "x")
+        _ = try redis.ask("PUBLISH", "__keyspace@0__:a", "between")
+        _ = try redis.ask("LPOP", "a")
+        _ = try redis.ask("EXEC")
+        for event in ["new", "rpush", "between", "lpop", "del"] {
+            #expect(RESPCaller.text(try listener.hear()).hasSuffix(" \(event)]"))
+        }
+    }
+
     @Test func `a paused node lets reads through and carries out writes afterwards`() throws {
         let server = try NodeShape(io: .uring, shards: 2).start()
         let (admin, redis) = (try RESPCaller(server), try RESPCaller(server))
