@@ -30,7 +30,8 @@ private final class Doors {
     func name(_ asker: Asker) -> String { owners.text(asker.principal.rawValue) }
 
     func names(_ asker: Asker, _ use: Grants.Use, _ table: String, _ key: String) -> Bool {
-        let topics = Array(here.grants.topics(asker.grants))
+        var copies = GrantCopies(shared.grants)
+        let topics = Array(copies.topics(asker.grants))
         return topics.withUnsafeBytes { topics in
             Array(table.utf8).withUnsafeBytes { table in
                 Array(key.utf8).withUnsafeBytes { key in

@@ -55,7 +55,7 @@ private let allowedFolders: [String: [String]] = [
     "http.aheadHashes": ["RESP"], "http.okHead": ["Tables"], "http.listingSerial": ["Tables"],
     "http.socketSerial": ["WebSocket"], "http.plainTable": ["Tables"],
 
-    "resp.stalled": ["Mail"], "resp.continues": ["Store"],
+    "resp.called": ["Cluster"], "resp.stalled": ["Mail"], "resp.continues": ["Store"],
 ]
 
 /// `self.peers.isNew` and `shard.peers.isNew` count, `start.accounts.jwtKey` does not. Swift
