@@ -449,14 +449,12 @@ extension Shard {
 }
 
 extension CommandFacts {
-    /// Whether a long command pauses between its steps. Otherwise it has only one step.
-    var isSliced: Bool { if case .whole = longWork { false } else { true } }
-
     fileprivate var longWork: LongCommand.Work {
-        switch command {
+        switch slices {
+        case .none: .whole
+        case .list: .list(ListWalk())
+        case .members: .members(MembersWalk())
         case .keys: .keys(KeysWalk())
-        case .lindex, .lset, .ltrim, .lrem, .linsert, .lpos, .lrange: .list(ListWalk())
-        default: walksMembers ? .members(MembersWalk()) : .whole
         }
     }
 }

@@ -22,7 +22,6 @@ extension Shard {
     /// Whether a command's writes depend on the data that it reads.
     static func readsFirst(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
         switch facts.command {
-        case .setex, .psetex, .mset, .flushdb, .flushall: return false
         case .set:
             return (3..<words.count).contains {
                 let word = unsafe words[$0]
@@ -31,7 +30,9 @@ extension Shard {
             }
         // PFCOUNT stores the count in the value.
         case .pfcount: return true
-        default: return facts.flags.contains(.write) || facts.command.mayWriteByScript
+        default:
+            return facts.flags.intersection([.write, .plainWrite]) == .write
+                || facts.command.mayWriteByScript
         }
     }
 

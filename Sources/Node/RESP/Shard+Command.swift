@@ -375,8 +375,7 @@ extension Shard {
     {
         guard unsafe state.pointee.shardCount > 1 else { return .here }
         switch facts.command {
-        case .keys, .dbsize, .flushdb, .flushall, .randomkey, .publish, .spublish, .pubsub:
-            return .many
+        case .randomkey: return .many
         case .debug:
             if unsafe words[1].isOption("digest") || words[1].isOption("populate") { return .many }
             guard words.count > 2,
@@ -406,7 +405,7 @@ extension Shard {
             let target = unsafe store.shard(of: words[2], in: context.table)
             return target == number ? .here : .shard(target)
         case .sort, .sortRO: if sortsByOtherKeys(words) { return .many }
-        default: break
+        default: if facts.acrossShards == .everyShard { return .many }
         }
         var target = -1
         for place in facts.keys(words) {

@@ -26,12 +26,8 @@ extension Shard {
 
     @inline(__always)
     func isDivided(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
-        guard words.count > Self.dividedFrom else { return false }
-        switch facts.command {
-        case .mget, .exists, .touch, .del, .unlink: return true
-        case .mset, .msetnx: return words.count % 2 == 1
-        default: return false
-        }
+        words.count > Self.dividedFrom && facts.acrossShards == .split
+            && (words.count - 1) % Int(facts.keyStep) == 0
     }
 
     /// Sends the next part, or handles its reply. True: the command's reply is complete.

@@ -60,8 +60,7 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> Int {
         switch facts.command {
-        case .lindex, .lset, .ltrim, .lrem, .linsert, .lpos, .lrange:
-            return effortOfWalk(facts, words, context)
+
         case .keys:
             // A pattern may be compared at every position of a key.
             return store.keyspace.count(of: context.table) * max(8, unsafe words[1].count) / 64
@@ -108,7 +107,8 @@ extension Shard {
             .georadiusbymemberRO:
             return effortOfSearch(facts.command, words, context)
         default:
-            if facts.walksMembers { return effortOfMembers(facts, words, context) }
+            if facts.slices == .list { return effortOfWalk(facts, words, context) }
+            if facts.slices == .members { return effortOfMembers(facts, words, context) }
             guard facts.flags.contains(.costly) else { return words.count / 2 + 1 }
             return facts.effort(words, on: size(facts, words, context)) + 1
         }

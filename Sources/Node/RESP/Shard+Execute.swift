@@ -22,7 +22,8 @@ extension Shard {
         store.commandClient = context.client
         if context.step == .whole {
             let startNs = isMeasured(facts) ? Clock.monotonicNs() : 0
-            let isTogether = !facts.hasOneKey && mayWriteSeveral(facts, words)
+            let isTogether =
+                facts.flags.contains(.writesSeveralKeys) && mayWriteSeveral(facts, words)
             if isTogether { store.beginAtomicWrites() }
             // `executeWhole` is too large to be inlined, and a call costs 28 instructions.
             switch facts.command {

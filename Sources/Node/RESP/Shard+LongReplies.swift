@@ -28,18 +28,6 @@ struct TransactionReplies {
     let held: HeldBytes
 }
 
-extension CommandFacts {
-    /// Whether the reply may hold values that are no longer in the store. It is never dropped.
-    @inline(__always)
-    var takesOut: Bool {
-        guard flags.contains(.write) else { return false }
-        switch command {
-        case .getex, .sort, .lmove, .rpoplpush, .blmove, .brpoplpush: return false
-        default: return true
-        }
-    }
-}
-
 /// Long RESP replies: values are sent by reference, and the writer counts all other text. If
 /// client memory is full, only the current command fails, with `-OOM`.
 extension Shard {

@@ -18,8 +18,8 @@ extension Shard {
                 "-ERR wrong number of arguments for '\(facts.command.rawValue)' command\r\n"
             return unsafe answered(transaction, number, Array(error.utf8))
         }
-        switch facts.command {
-        case .mget, .mset, .del, .unlink, .exists, .touch, .msetnx:
+        switch facts.acrossShards {
+        case .split:
             if step == 0 {
                 // Nothing is written or deleted unless all writes are permitted and have space in
                 // the logs.
@@ -42,31 +42,25 @@ extension Shard {
                 return unsafe answered(transaction, number, answer)
             }
             return unsafe answered(transaction, number, joined(transaction, facts, context, words))
-        case .keys, .dbsize, .flushdb, .flushall, .publish, .spublish, .pubsub, .debug:
+        case .everyShard:
             if step == 0 {
                 unsafe addressEveryShard(transaction, words: Array(0..<words.count))
                 return unsafe sendSplit(transaction, facts, context, words)
             }
             return unsafe answered(transaction, number, joined(transaction, facts, context, words))
+        case .lend: return unsafe sendLending(transaction, number, facts, context, words)
+        case .move: return unsafe sendCopy(transaction, number, facts, context, words)
+        case .moveElement: return unsafe sendMove(transaction, number, facts, context, words)
+        case .inTurn: return unsafe sendInTurn(transaction, number, facts, context, words)
+        case .ownSteps, .none: break
+        }
+        switch facts.command {
         case .scan: return unsafe sendFirstScan(transaction, number, facts, context, words)
         case .info: return unsafe sendInfo(transaction, number, facts, context, words)
         case .client: return unsafe sendClients(transaction, number, facts, context, words)
-        case .randomkey:
-            return unsafe sendRandomKey(transaction, number, facts, context)
-        case .rename, .renamenx, .copy, .move:
-            return unsafe sendCopy(transaction, number, facts, context, words)
-        case .lmove, .rpoplpush, .blmove, .brpoplpush:
-            return unsafe sendMove(transaction, number, facts, context, words)
+        case .randomkey: return unsafe sendRandomKey(transaction, number, facts, context)
         case .smove: return unsafe sendMember(transaction, number, context, words)
-        case .lmpop, .zmpop, .blpop, .brpop, .bzpopmin, .bzpopmax, .blmpop, .bzmpop:
-            return unsafe sendInTurn(transaction, number, facts, context, words)
-        case .sinter, .sintercard, .sinterstore, .sunion, .sunionstore, .sdiff, .sdiffstore,
-            .zrangestore, .zunion, .zunionstore, .zinter, .zinterstore, .zintercard, .zdiff,
-            .zdiffstore, .bitop, .pfcount, .pfmerge, .lcs, .geosearchstore, .georadius,
-            .georadiusbymember:
-            return unsafe sendLending(transaction, number, facts, context, words)
-        case .sort, .sortRO:
-            return unsafe sendSorting(transaction, number, facts, context, words)
+        case .sort, .sortRO: return unsafe sendSorting(transaction, number, facts, context, words)
         default:
             return unsafe answered(
                 transaction, number, Array("-ERR the keys are on different shards\r\n".utf8))

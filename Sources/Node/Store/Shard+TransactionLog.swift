@@ -10,22 +10,12 @@ extension Shard {
 
     // MARK: On this shard alone
 
-    /// Whether a command may write more than one record, and is not part of a transaction already.
+    /// Whether a command that `writesSeveralKeys` names more than one, and is not part of a
+    /// transaction already.
     @inline(never)
     mutating func mayWriteSeveral(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
-        guard store.logMark.transaction == 0, facts.flags.contains(.write) else { return false }
-        switch facts.command {
-        case .flushdb, .flushall: return true
-        case .copy, .lmpop, .zmpop, .blpop, .brpop, .blmpop, .bzpopmin, .bzpopmax, .bzmpop,
-            .sinterstore, .sunionstore, .sdiffstore, .zrangestore, .zunionstore, .zinterstore,
-            .zdiffstore, .sort, .bitop, .pfmerge, .geosearchstore, .georadius,
-            .georadiusbymember:
-            return false
-        case .move: return true
-        default:
-            let keys = facts.keys(words)
-            return facts.countAt != 0 || words.count > (keys.first ?? 0) + keys.step
-        }
+        guard store.logMark.transaction == 0 else { return false }
+        return !facts.hasKeys || words.count > Int(facts.firstKey + facts.keyStep)
     }
 
     /// Begins a transaction whose only command writes on this shard alone, in several turns. False: a

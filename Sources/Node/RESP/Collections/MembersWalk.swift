@@ -189,34 +189,3 @@ extension Shard {
         }
     }
 }
-
-extension CommandFacts {
-    /// Whether `MembersWalk` can run the command in slices.
-    var walksMembers: Bool {
-        switch command {
-        case .hgetall, .hkeys, .hvals, .smembers, .sinter, .sunion, .sdiff, .sintercard,
-            .zintercard, .zunion, .zinter, .zdiff, .zrange, .zrevrange, .zrangebyscore,
-            .zrevrangebyscore, .zrangebylex, .zrevrangebylex:
-            true
-        default: changesInSlices
-        }
-    }
-
-    /// Whether the command may change its key several times when it runs in slices.
-    var changesInSlices: Bool {
-        switch command {
-        case .zremrangebyrank, .zremrangebyscore, .zremrangebylex, .copy, .rename, .renamenx: true
-        default: storesResult
-        }
-    }
-
-    /// Whether the command gathers a result, and then stores it under its first key.
-    var storesResult: Bool {
-        switch command {
-        case .sinterstore, .sunionstore, .sdiffstore, .zunionstore, .zinterstore, .zdiffstore,
-            .zrangestore:
-            true
-        default: false
-        }
-    }
-}

@@ -104,7 +104,7 @@ extension Shard {
     mutating func isLongWithLent(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> Bool {
-        guard facts.walksMembers else { return false }
+        guard facts.slices == .members else { return false }
         let resp = unsafe resp
         let lent = LentRecords(words)
         unsafe resp.pointee.lent = lent

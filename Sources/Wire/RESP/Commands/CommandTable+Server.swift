@@ -19,7 +19,8 @@ extension CommandTable {
         CommandRow(
             .publish, 3, [.pubsub, .loading, .stale, .fast], .none, .pubsub, "2.0.0",
             "channel message", "Sends a message to whoever listens; how many do.",
-            "O(N+M) for N listeners of the channel and M patterns"),
+            "O(N+M) for N listeners of the channel and M patterns",
+            acrossShards: .everyShard),
         CommandRow(
             .ssubscribe, -2, [.pubsub, .noscript, .loading, .stale], .none, .pubsub, "7.0.0",
             "shardchannel [shardchannel ...]",
@@ -32,10 +33,12 @@ extension CommandTable {
         CommandRow(
             .spublish, 3, [.pubsub, .loading, .stale, .fast], .none, .pubsub, "7.0.0",
             "shardchannel message", "Sends a message to whoever listens by SSUBSCRIBE.",
-            "O(N) for N listeners"),
+            "O(N) for N listeners",
+            acrossShards: .everyShard),
         CommandRow(
             .pubsub, -2, [], .none, .pubsub, "2.8.0", "", "Who listens to what.",
             "Depends on the subcommand",
+            acrossShards: .everyShard,
             subcommands: [
                 CommandRow(
                     sub: "channels", -2, [.pubsub, .loading, .stale], .pubsub, "2.8.0",
@@ -116,6 +119,7 @@ extension CommandTable {
         CommandRow(
             .client, -2, [], .none, .connection, "2.4.0", "", "About connections.",
             "Depends on the subcommand",
+            acrossShards: .ownSteps,
             subcommands: [
                 CommandRow(
                     sub: "caching", 3, clientFlags, .connection, "6.0.0", "YES|NO",
@@ -210,7 +214,8 @@ extension CommandTable {
             ]),
         CommandRow(
             .info, -1, [.loading, .stale, .dangerous], .none, .server, "1.0.0",
-            "[section [section ...]]", "How the server is."),
+            "[section [section ...]]", "How the server is.",
+            acrossShards: .ownSteps),
         CommandRow(
             .config, -2, [], .none, .server, "2.0.0", "", "How the server is set up.",
             "Depends on the subcommand",
@@ -233,14 +238,19 @@ extension CommandTable {
             ]),
         CommandRow(
             .dbsize, 1, [.readonly, .fast], .none, .server, "1.0.0", "",
-            "How many keys the database has."),
+            "How many keys the database has.",
+            acrossShards: .everyShard),
         CommandRow(
-            .flushdb, -1, [.write, .dangerous, .adminOnly], .none, .server, "1.0.0", "[ASYNC|SYNC]",
-            "Deletes all keys of the database.", "O(N) for N keys"),
+            .flushdb, -1, [.write, .dangerous, .adminOnly, .writesSeveralKeys, .plainWrite], .none,
+            .server, "1.0.0", "[ASYNC|SYNC]",
+            "Deletes all keys of the database.", "O(N) for N keys",
+            acrossShards: .everyShard),
         CommandRow(
-            .flushall, -1, [.write, .dangerous, .adminOnly], .none, .server, "1.0.0",
+            .flushall, -1, [.write, .dangerous, .adminOnly, .writesSeveralKeys, .plainWrite], .none,
+            .server, "1.0.0",
             "[ASYNC|SYNC]",
-            "Deletes all keys of all databases.", "O(N) for N keys"),
+            "Deletes all keys of all databases.", "O(N) for N keys",
+            acrossShards: .everyShard),
         CommandRow(
             .time, 1, [.loading, .stale, .fast], .none, .server, "2.6.0", "",
             "The time: seconds since 1970 and microseconds."),

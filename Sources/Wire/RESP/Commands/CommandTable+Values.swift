@@ -17,7 +17,8 @@ extension CommandTable {
         CommandRow(
             .bitop, -4, [.write, .denyoom], .fromSecond, .bitmap, "2.6.0",
             "AND|OR|XOR|NOT destkey key [key ...]", "Combines strings bit by bit into another.",
-            "O(N) for N bytes"),
+            "O(N) for N bytes",
+            acrossShards: .lend),
         CommandRow(
             .bitfield, -2, [.write, .denyoom], .one, .bitmap, "3.2.0",
             "key [GET encoding offset] [OVERFLOW WRAP|SAT|FAIL] [SET encoding offset value] [INCRBY encoding offset increment]",
@@ -30,7 +31,8 @@ extension CommandTable {
             .lcs, -3, [.readonly], .two, .string, "7.0.0",
             "key1 key2 [LEN] [IDX] [MINMATCHLEN len] [WITHMATCHLEN]",
             "The longest text that two strings have in common, with gaps.",
-            "O(N*M) for strings of N and M bytes"),
+            "O(N*M) for strings of N and M bytes",
+            acrossShards: .lend),
     ]
 
     static let hyperLogLogs: [CommandRow] = [
@@ -39,11 +41,13 @@ extension CommandTable {
             "key [element [element ...]]", "Counts elements without keeping them."),
         CommandRow(
             .pfcount, -2, [.readonly], .all, .hyperloglog, "2.8.9", "key [key ...]",
-            "About how many different elements were added.", "O(N) for N keys"),
+            "About how many different elements were added.", "O(N) for N keys",
+            acrossShards: .lend),
         CommandRow(
             .pfmerge, -2, [.write, .denyoom], .all, .hyperloglog, "2.8.9",
             "destkey [sourcekey [sourcekey ...]]", "Joins what was counted under several keys.",
-            "O(N) for N keys"),
+            "O(N) for N keys",
+            acrossShards: .lend),
         CommandRow(
             .pfdebug, 3, [.write, .denyoom, .admin], .second, .hyperloglog, "2.8.9",
             "GETREG|DECODE|ENCODING|TODENSE key", "How such a count is kept."),
@@ -80,11 +84,13 @@ extension CommandTable {
         CommandRow(
             .geosearchstore, -8, [.write, .denyoom, .walks], .two, .geo, "6.2.0",
             "destination source " + searchSyntax + " [STOREDIST]",
-            "Stores places in a circle or in a rectangle.", searchCost),
+            "Stores places in a circle or in a rectangle.", searchCost,
+            acrossShards: .lend),
         CommandRow(
             .georadius, -6, [.write, .denyoom, .movablekeys, .walks], .oneAndStored, .geo, "3.2.0",
             "key longitude latitude" + radiusSyntax + storeSyntax,
-            "Places in a circle; an old form of GEOSEARCH.", searchCost),
+            "Places in a circle; an old form of GEOSEARCH.", searchCost,
+            acrossShards: .lend),
         CommandRow(
             .georadiusRO, -6, [.readonly, .walks], .one, .geo, "3.2.10",
             "key longitude latitude" + radiusSyntax,
@@ -92,7 +98,8 @@ extension CommandTable {
         CommandRow(
             .georadiusbymember, -5, [.write, .denyoom, .movablekeys, .walks], .oneAndStored, .geo,
             "3.2.0", "key member" + radiusSyntax + storeSyntax,
-            "Places around another; an old form of GEOSEARCH.", searchCost),
+            "Places around another; an old form of GEOSEARCH.", searchCost,
+            acrossShards: .lend),
         CommandRow(
             .georadiusbymemberRO, -5, [.readonly, .walks], .one, .geo, "3.2.10",
             "key member" + radiusSyntax, "Places around another; an old form of GEOSEARCH.",
@@ -104,16 +111,21 @@ extension CommandTable {
 
     static let sorting: [CommandRow] = [
         CommandRow(
-            .sort, -2, [.write, .denyoom, .movablekeys, .walks], .oneAndStored, .generic, "1.0.0",
+            .sort, -2, [.write, .denyoom, .movablekeys, .walks, .keepsValues], .oneAndStored,
+            .generic, "1.0.0",
             sortSyntax + " [STORE destination]",
             "The elements of a list, a set or a sorted set in an order.",
-            "O(N+M*log(M)) for N elements, M of them answered"),
+            "O(N+M*log(M)) for N elements, M of them answered",
+            acrossShards: .ownSteps),
         CommandRow(
             .sortRO, -2, [.readonly, .movablekeys, .walks], .oneAndStored, .generic, "7.0.0",
             sortSyntax, "SORT that stores nothing.",
-            "O(N+M*log(M)) for N elements, M of them answered"),
+            "O(N+M*log(M)) for N elements, M of them answered",
+            acrossShards: .ownSteps),
         CommandRow(
-            .move, 3, [.write, .fast], .oneAndStored, .generic, "1.0.0", "key db",
-            "Moves a key to another database."),
+            .move, 3, [.write, .fast, .writesSeveralKeys], .oneAndStored, .generic, "1.0.0",
+            "key db",
+            "Moves a key to another database.",
+            acrossShards: .move),
     ]
 }

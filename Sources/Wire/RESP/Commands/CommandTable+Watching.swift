@@ -103,6 +103,7 @@ extension CommandTable {
         CommandRow(
             .debug, -2, [.admin, .noscript, .loading, .stale, .adminOnly], .none, .server, "1.0.0",
             "SLEEP seconds|DIGEST|DIGEST-VALUE key [key ...]|OBJECT key|POPULATE count [prefix [size]]|PROTOCOL type",
-            "For test suites, on a node that only this machine reaches."),
+            "For test suites, on a node that only this machine reaches.",
+            acrossShards: .everyShard),
     ]
 }

@@ -22,9 +22,18 @@ public enum CommandTable {
 }
 
 extension CommandRow {
+    /// Every request copies its `CommandFacts`, so all traits share one word with the flags.
+    fileprivate var packedFlags: CommandFlags {
+        var all = flags
+        if isCostly { all.insert(.costly) }
+        if group == .hash { all.insert(.readsFields) }
+        return all.union(
+            CommandFlags(rawValue: acrossShards.rawValue << 29 | slices.rawValue << 27))
+    }
+
     /// A command with keys is costly unless it is `fast`, or is named here. So the node limits the
     /// work of a new command even if its author forgets to.
-    fileprivate var isCostly: Bool {
+    private var isCostly: Bool {
         switch command {
         case .set, .setex, .psetex, .mset, .msetnx, .del, .blpop, .brpop, .eval, .evalsha, .evalRO,
             .evalshaRO, .fcall, .fcallRO:
@@ -58,6 +67,27 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
     /// Whether the command has exactly one key at a fixed index, as most do.
     @inlinable @inline(__always)
     public var hasOneKey: Bool { firstKey != 0 && firstKey == lastKey && countAt == 0 }
+
+    @inlinable
+    public var acrossShards: AcrossShards { AcrossShards(rawValue: flags.rawValue >> 29) ?? .none }
+
+    @inlinable
+    public var slices: Slices { Slices(rawValue: flags.rawValue >> 27 & 3) ?? .none }
+
+    /// Whether the command pauses between its steps if it is long.
+    @inlinable
+    public var isSliced: Bool { slices != .none }
+
+    /// Whether the command may change its key several times when it runs in slices.
+    @inlinable
+    public var changesInSlices: Bool { slices == .members && flags.contains(.write) }
+
+    @inlinable
+    public var storesResult: Bool { flags.contains(.storesResult) }
+
+    /// Whether the reply may hold values that are no longer in the store. It is never dropped.
+    @inlinable @inline(__always)
+    public var takesOut: Bool { flags.intersection([.write, .keepsValues]) == .write }
 
     /// Whether any argument is a key.
     @inlinable
@@ -171,7 +201,7 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
             guard let command = row.command else { continue }
             let facts = CommandFacts(
                 command: command, arity: Int16(row.arity),
-                flags: row.isCostly ? row.flags.union(.costly) : row.flags,
+                flags: row.packedFlags,
                 firstKey: Int8(row.keys.first), lastKey: Int8(row.keys.last),
                 keyStep: Int8(row.keys.step), countAt: Int8(row.keys.countAt),
                 number: UInt16(number))

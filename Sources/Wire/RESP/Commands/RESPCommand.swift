@@ -99,6 +99,18 @@ public struct CommandFlags: OptionSet, Sendable, BitwiseCopyable {
     /// Not a Redis flag: `--scripts everyone` opens the command to all, even if it is `adminOnly`.
     @inlinable public static var scripting: CommandFlags { CommandFlags(rawValue: 1 << 19) }
 
+    /// Not a Redis flag: the command gathers a result, and then stores it under its first key.
+    @inlinable public static var storesResult: CommandFlags { CommandFlags(rawValue: 1 << 20) }
+    /// Not a Redis flag: the command's writes must reach the journal together.
+    @inlinable public static var writesSeveralKeys: CommandFlags { CommandFlags(rawValue: 1 << 21) }
+    /// Not a Redis flag: the write does not depend on stored data, so any node of a cluster takes it.
+    @inlinable public static var plainWrite: CommandFlags { CommandFlags(rawValue: 1 << 22) }
+    /// Not a Redis flag: the values in this write's reply stay in the store, so the reply may be
+    /// dropped when memory is short.
+    @inlinable public static var keepsValues: CommandFlags { CommandFlags(rawValue: 1 << 23) }
+    /// Not a Redis flag: the command is in the group of hashes. No row sets this.
+    @inlinable public static var readsFields: CommandFlags { CommandFlags(rawValue: 1 << 25) }
+
     /// Not a Redis flag: the command's work may depend on stored values, so the node estimates it
     /// first. No row sets this: see `CommandRow.isCostly`.
     @inlinable public static var costly: CommandFlags { CommandFlags(rawValue: 1 << 24) }
@@ -147,6 +159,33 @@ public struct CommandKeys: Equatable, Sendable, BitwiseCopyable {
     public func end(_ count: Int) -> Int { last < 0 ? count + last : last }
 }
 
+/// How a command runs when it involves several shards.
+public enum AcrossShards: UInt32, Sendable {
+    /// It never does.
+    case none
+    /// Each shard runs the command for its own keys, as for MGET.
+    case split
+    /// Each shard runs the whole command, as for DBSIZE.
+    case everyShard
+    /// The shard of the first key runs the command with copies of the other records, as for SUNION.
+    case lend
+    /// One shard reads a record and another writes it, as for RENAME.
+    case move
+    /// The same for one element of a list, as for LMOVE.
+    case moveElement
+    /// The keys are tried one after another, as for LMPOP.
+    case inTurn
+    /// The coordinator has steps for this command alone.
+    case ownSteps
+}
+
+/// What a long command goes through, with pauses for other requests.
+public enum Slices: UInt32, Sendable {
+    /// The command cannot pause.
+    case none
+    case list, members, keys
+}
+
 public enum CommandGroup: String, CaseIterable, Sendable {
     case string, generic, list, hash, set
     case sortedSet = "sorted-set"
@@ -172,12 +211,15 @@ public struct CommandRow: Sendable {
     public let syntax: String
     public let summary: String
     public let complexity: String
+    public let acrossShards: AcrossShards
+    public let slices: Slices
     public let subcommands: [CommandRow]
 
     init(
         _ command: RESPCommand, _ arity: Int, _ flags: CommandFlags, _ keys: CommandKeys,
         _ group: CommandGroup, _ since: String, _ syntax: String, _ summary: String,
-        _ complexity: String = "O(1)", subcommands: [CommandRow] = []
+        _ complexity: String = "O(1)", acrossShards: AcrossShards = .none, slices: Slices = .none,
+        subcommands: [CommandRow] = []
     ) {
         self.command = command
         name = command.rawValue
@@ -189,6 +231,8 @@ public struct CommandRow: Sendable {
         self.syntax = syntax
         self.summary = summary
         self.complexity = complexity
+        self.acrossShards = acrossShards
+        self.slices = slices
         self.subcommands = subcommands
     }
 
@@ -207,6 +251,8 @@ public struct CommandRow: Sendable {
         self.syntax = syntax
         self.summary = summary
         self.complexity = complexity
+        acrossShards = .none
+        slices = .none
         subcommands = []
     }
 
