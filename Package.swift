@@ -118,9 +118,16 @@ let package = Package(
             ],
             exclude: ["README.md"], swiftSettings: strict),
         .target(
+            name: "RedisCommands",
+            dependencies: [
+                "Storage", "Buffers", "Machine", "Invariant", "Wire", "Keyspace", "Journal",
+                "CScripts",
+            ],
+            exclude: ["README.md"], swiftSettings: strict),
+        .target(
             name: "Node",
             dependencies: [
-                "Storage",
+                "RedisCommands", "Storage",
                 "Buffers",
                 "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "TLS", "HTTP2",
                 "Cluster", "Engine", "Compression", "CConsole", "CPostgres", "CScripts",
@@ -129,7 +136,7 @@ let package = Package(
                 "README.md", "Accounts/README.md", "Cluster/README.md", "Durability/README.md",
                 "HTTP/README.md", "Mail/README.md", "Operations/README.md",
                 "RESP/Collections/README.md", "RESP/README.md", "RESP/Scripts/README.md",
-                "RESP/Server/README.md", "RESP/Values/README.md", "Shard/README.md",
+                "RESP/Server/README.md", "Shard/README.md",
                 "Store/README.md", "Streams/README.md", "TLS/README.md", "Tables/README.md",
                 "Transport/README.md", "WebSocket/README.md",
             ],
@@ -221,6 +228,9 @@ let package = Package(
             swiftSettings: testing),
         .testTarget(
             name: "StorageTests", dependencies: ["Storage", "Buffers", "Keyspace", "Identity"],
+            swiftSettings: testing),
+        .testTarget(
+            name: "RedisCommandsTests", dependencies: ["RedisCommands", "Keyspace", "Machine"],
             swiftSettings: testing),
         .testTarget(name: "OptionsTests", dependencies: ["Options"], swiftSettings: testing),
         .testTarget(

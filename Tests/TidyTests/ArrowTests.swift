@@ -21,7 +21,12 @@ private let arrows: [String: Set<String>] = [
         "Buffers", "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "Cluster",
         "Glibc", "Synchronization",
     ],
+    "RedisCommands": [
+        "Storage", "Buffers", "Machine", "Invariant", "Wire", "Keyspace", "Journal", "CScripts",
+        "Glibc", "Synchronization",
+    ],
     "Node": [
+        "RedisCommands",
         "Storage",
         "Buffers",
         "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster", "Engine",

@@ -18,6 +18,20 @@ import Testing
         }
     }
 
+    @Test func `the row of a command with several keys says how it runs across shards`() throws {
+        let lookup = CommandLookup.make()
+        for row in CommandTable.rows {
+            let facts = try #require(Array(row.name.utf8).withUnsafeBytes { lookup.find($0) })
+            #expect(
+                facts.acrossShards == row.acrossShards && facts.slices == row.slices, "\(row.name)")
+            // Scripts and WATCH have a coordinator of their own, and channels are not keys.
+            guard facts.hasKeys, !facts.hasOneKey,
+                ![.scripting, .transactions, .pubsub].contains(row.group)
+            else { continue }
+            #expect(row.acrossShards != .none, "\(row.name)")
+        }
+    }
+
     @Test func `a syntax line becomes the tree that it means`() {
         let set = CommandArgument.read(CommandTable.row(.set).syntax)
         #expect(set.map(\.name) == ["key", "value", "condition", "get", "expiration"])

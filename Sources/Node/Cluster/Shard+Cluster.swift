@@ -1,10 +1,11 @@
-import Storage
 import Cluster
 import Identity
 import Journal
 import Keyspace
 import Machine
 import Options
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -280,7 +281,8 @@ extension Shard {
         case ReservedTable.settings
         where unsafe record.key.elementsEqual(StoredSetting.functionsName):
             guard let texts = try? unsafe RDBPayload.readLibraries(record.value) else { return }
-            unsafe FunctionLibraries.adopt(texts, state, log)
+            unsafe FunctionLibraries.adopt(
+                texts, into: state.pointee.scripts, countedIn: state.pointee.clientMemory, log)
         case ReservedTable.settings:
             if let (option, value) = unsafe SharedOption.stored(record.key, record.value) {
                 return enforce(option, value, at: record.stamp)

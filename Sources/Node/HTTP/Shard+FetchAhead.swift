@@ -1,6 +1,7 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// Prefetches records into the processor's cache before their requests are parsed; see

@@ -426,7 +426,7 @@ extension Shard {
         case .lost: receiveLost(from: shard)
         case .command: unsafe receiveCommand(message, from: shard)
         case .order: unsafe receiveOrder(message, from: shard)
-        case .connections: unsafe receiveConnectionsRequest(message, from: shard)
+        case .survey: unsafe receiveSurvey(message)
         case .commandReply: unsafe receiveReply(message, from: shard)
         case .hold: unsafe receiveLockRequest(message, from: shard)
         case .release: unsafe releaseLocks(message.load(as: Message.Release.self).transaction)

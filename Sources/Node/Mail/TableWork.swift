@@ -99,7 +99,7 @@ enum Message {
         case login
         case forgetLogin
         case order
-        case connections
+        case survey
         case listen
         case ask
         case catchUpPage

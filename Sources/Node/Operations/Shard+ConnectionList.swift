@@ -1,42 +1,15 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
-
-/// Collects the connection lists of all shards. The last shard to answer assembles the result.
-final class ConnectionRoster: Sendable {
-    /// Rows of one shard: half a megabyte of text.
-    static let rowsMax = 4096
-
-    struct Gathered {
-        var rows: [UInt8] = []
-        var count = 0
-        var closed = 0
-        var missing: Int
-    }
-
-    /// The address of the connection to close; nil to list the connections.
-    let closing: String?
-    let gathered: Guarded<Gathered>
-
-    init(closing: String?, shards: Int) {
-        self.closing = closing
-        gathered = Guarded(Gathered(missing: shards))
-    }
-}
-
-extension Message {
-    /// Asks a shard for its connections. `roster` is a reference that the shard takes over.
-    @safe struct Connections {
-        var kind = Kind.connections
-        var ticket: UInt64
-        var roster: UnsafeMutableRawPointer
-    }
-}
 
 /// `GET /admin/connections` and `DELETE /admin/connections/{address}`. A connection is named by its client's
 /// address, which no other has at the same time.
 extension Shard {
+    /// Rows of one shard: half a megabyte of text.
+    private static var connectionRowsMax: Int { 4096 }
+
     mutating func routeConnections(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
@@ -50,58 +23,49 @@ extension Shard {
             }
             closing = unsafe String(decoding: writer.written, as: UTF8.self)
         }
-        let shards = unsafe state.pointee.shardCount
-        let roster = ConnectionRoster(closing: closing, shards: shards)
         let ticket = awaitAnswer(line, shape)
-        for shard in 0..<shards where shard != number {
-            var message = unsafe Message.Connections(
-                ticket: ticket, roster: Unmanaged.passRetained(roster).toOpaque())
-            unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0, to: shard) }
+        askAllShards { [closing] in
+            $0.connections(closing: closing)
+        } then: { shard, answers in
+            let count = answers.reduce(0) { sum, answer in
+                sum + (unsafe answer.withUnsafeBytes { unsafe $0.loadUnaligned(as: Int.self) })
+            }
+            let rows = answers.flatMap { $0.dropFirst(MemoryLayout<Int>.size) }.dropLast()
+            let (status, body): (HTTPStatus, [UInt8]) =
+                if closing == nil {
+                    (
+                        .ok,
+                        Array("{\"count\":\(count),\"connections\":[".utf8) + rows
+                            + Array("]}".utf8)
+                    )
+                } else if count > 0 {
+                    (.ok, Array("{\"message\":\"Closed\"}".utf8))
+                } else {
+                    (.notFound, Array("{\"error\":\"There is no such connection\"}".utf8))
+                }
+            shard.sendAnswer(
+                status, AnswerExtras(noStore: true), body, to: shard.number, ticket: ticket)
         }
-        add(to: roster, ticket: ticket, of: number)
     }
 
-    mutating func receiveConnectionsRequest(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe message.load(as: Message.Connections.self)
-        let roster = unsafe Unmanaged<ConnectionRoster>.fromOpaque(head.roster).takeRetainedValue()
-        add(to: roster, ticket: head.ticket, of: shard)
-    }
-
-    private mutating func add(to roster: ConnectionRoster, ticket: UInt64, of shard: Int) {
+    /// Lists this shard's connections, or closes the one with an address. Returns their number as an
+    /// `Int`, and then their rows.
+    private mutating func connections(closing: String?) -> [UInt8] {
         var rows: [UInt8] = []
         var count = 0
-        var closed = 0
         for index in transport.lineNumbers where transport.line(index).state == .open {
             let line = transport.line(index)
-            count += 1
-            guard roster.closing != nil || count <= ConnectionRoster.rowsMax else { continue }
+            if closing == nil { count += 1 }
+            guard count <= Self.connectionRowsMax else { continue }
             let address = SocketAddress.peer(of: transport.fd(of: line))?.text ?? ""
-            if roster.closing == address {
-                close(line)
-                closed += 1
-            } else if roster.closing == nil {
+            if closing == nil {
                 rows += row(line, address)
+            } else if closing == address {
+                close(line)
+                count += 1
             }
         }
-        let answer = roster.gathered.withLock { gathered -> (HTTPStatus, [UInt8])? in
-            gathered.rows += rows
-            gathered.count += count
-            gathered.closed += closed
-            gathered.missing -= 1
-            guard gathered.missing == 0 else { return nil }
-            if roster.closing != nil {
-                return gathered.closed > 0
-                    ? (.ok, Array("{\"message\":\"Closed\"}".utf8))
-                    : (.notFound, Array("{\"error\":\"There is no such connection\"}".utf8))
-            }
-            return (
-                .ok,
-                Array("{\"count\":\(gathered.count),\"connections\":[".utf8)
-                    + gathered.rows.dropLast() + Array("]}".utf8)
-            )
-        }
-        guard let (status, body) = answer else { return }
-        sendAnswer(status, AnswerExtras(noStore: true), body, to: shard, ticket: ticket)
+        return unsafe withUnsafeBytes(of: count) { unsafe Array($0) } + rows
     }
 
     /// One connection as JSON, with a comma behind it. Neither addresses nor users' names need escapes.

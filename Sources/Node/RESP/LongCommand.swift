@@ -1,7 +1,8 @@
-import Storage
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// A command that is too slow for one turn: it goes through a long list, a large collection, or all
@@ -95,22 +96,10 @@ import Wire
 
 /// Runs long commands in slices.
 extension Shard {
-    /// A command that is estimated to take longer runs in slices.
-    static var longEffortUs: Int { 200 }
     /// The same threshold for all commands of a transaction together.
     private static var longQueueEffortUs: Int { 2000 }
     /// The time that each turn has for slices.
     private static var slicesNs: UInt64 { 500_000 }
-    /// List elements, or keys, that are processed between two readings of the clock.
-    private static var stepElements: Int { 8192 }
-    private static var stepKeys: Int { 256 }
-    /// How many members are processed between two readings of the clock: when they are only read,
-    /// and when they are changed or looked up in other collections.
-    private static var stepMembers: Int { 1024 }
-    private static var stepChanges: Int { 512 }
-    /// How many members a step adds to a result, or stores from it.
-    private static var stepGathered: Int { 256 }
-    private static var stepMembersMin: Int { 16 }
     /// Collected members are counted as client memory in steps of this size.
     private static var uncountedBytesMax: Int { 256 * 1024 }
     /// How many long commands run concurrently, slice by slice, in the order of their arrival.
@@ -132,7 +121,7 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> Bool {
         facts.flags.intersection([.costly, .blocking]) == .costly
-            && effort(facts, words, context) > Self.longEffortUs
+            && effort(facts, words, context) > Call.longEffortUs
     }
 
     /// Whether a transaction's commands together take too long for one turn.
@@ -146,10 +135,12 @@ extension Shard {
             if entry.context.asker.isOrdinaryUser {
                 // Only a coordinated transaction is weighed, and reads the clock between commands.
                 if isCostly || !entry.facts.hasKeys || store.isJournalBehind { return true }
-                let stored = queue.withWords(number) { self.size(entry.facts, $0, entry.context) }
+                let stored = queue.withWords(number) {
+                    self.inspect(entry.facts, $0, entry.context).size()
+                }
                 effort += (stored.bytes + queue.bytes) / 4096
             }
-            if effort > Self.longQueueEffortUs || (isCostly && one > Self.longEffortUs) {
+            if effort > Self.longQueueEffortUs || (isCostly && one > Call.longEffortUs) {
                 return true
             }
         }
@@ -195,9 +186,9 @@ extension Shard {
     mutating func queueBehindLongCommand(
         _ message: UnsafeRawBufferPointer, _ transaction: UInt64, from shard: Int
     ) -> Bool {
-        let state = unsafe resp
-        for place in unsafe state.pointee.longCommands.indices {
-            let long = unsafe state.pointee.longCommands[place]
+        let resp = unsafe resp
+        for place in unsafe resp.pointee.longCommands.indices {
+            let long = unsafe resp.pointee.longCommands[place]
             guard unsafe long.pointee.head.context.transaction == transaction else { continue }
             let copy = UnsafeMutableRawBufferPointer.allocate(
                 byteCount: message.count, alignment: 8)
@@ -212,64 +203,62 @@ extension Shard {
     /// Runs the slices of this turn.
     mutating func continueLongCommands() {
         guard hasLongCommands else { return }
-        let state = unsafe resp
+        let resp = unsafe resp
         let startNs = Clock.monotonicNs()
         admitOtherUsers()
-        var place = unsafe state.pointee.nextLongPlace
+        var place = unsafe resp.pointee.nextLongPlace
         repeat {
-            if unsafe place >= state.pointee.runningLongCount { place = 0 }
-            let long = unsafe state.pointee.longCommands[place]
+            if unsafe place >= resp.pointee.runningLongCount { place = 0 }
+            let long = unsafe resp.pointee.longCommands[place]
             unsafe endIfAbandoned(long)
             figures.tally.longSteps &+= 1
             if unsafe continueCommand(long) {
-                unsafe state.pointee.longCommands.remove(at: place)
-                unsafe state.pointee.runningLongCount -= 1
+                unsafe resp.pointee.longCommands.remove(at: place)
+                unsafe resp.pointee.runningLongCount -= 1
                 unsafe end(long)
                 admitInOrder()
             } else {
                 place += 1
             }
         } while hasLongCommands && Clock.monotonicNs() &- startNs < Self.slicesNs
-        unsafe state.pointee.nextLongPlace = place
+        unsafe resp.pointee.nextLongPlace = place
     }
 
     /// Starts the oldest waiting commands, until `concurrentMax` are running.
     private mutating func admitInOrder() {
-        let state = unsafe resp
-        let least = unsafe min(state.pointee.longCommands.count, Self.concurrentMax)
-        unsafe state.pointee.runningLongCount = max(state.pointee.runningLongCount, least)
+        let resp = unsafe resp
+        let least = unsafe min(resp.pointee.longCommands.count, Self.concurrentMax)
+        unsafe resp.pointee.runningLongCount = max(resp.pointee.runningLongCount, least)
     }
 
     /// Also starts the oldest waiting command of each user who has none running.
     private mutating func admitOtherUsers() {
         admitInOrder()
-        let state = unsafe resp
+        let resp = unsafe resp
         func user(_ place: Int) -> Principal {
-            unsafe state.pointee.longCommands[place].pointee.head.context.asker.principal
+            unsafe resp.pointee.longCommands[place].pointee.head.context.asker.principal
         }
-        for place in unsafe state.pointee.runningLongCount..<state.pointee.longCommands.count {
-            let running = unsafe state.pointee.runningLongCount
+        for place in unsafe resp.pointee.runningLongCount..<resp.pointee.longCommands.count {
+            let running = unsafe resp.pointee.runningLongCount
             // A snapshot waits for transactions, while commands that wait for it may fill all slots.
             let isAwaited =
                 unsafe transactions.blocksLongWriters
-                && state.pointee.longCommands[place].pointee.head.context.isHolding
+                && resp.pointee.longCommands[place].pointee.head.context.isHolding
             if !isAwaited, running >= Self.concurrentMax + Self.extraSlotsMax { continue }
             if !isAwaited, (0..<running).contains(where: { user($0) == user(place) }) { continue }
-            let long = unsafe state.pointee.longCommands.remove(at: place)
-            unsafe state.pointee.longCommands.insert(long, at: running)
-            unsafe state.pointee.runningLongCount += 1
+            let long = unsafe resp.pointee.longCommands.remove(at: place)
+            unsafe resp.pointee.longCommands.insert(long, at: running)
+            unsafe resp.pointee.runningLongCount += 1
         }
     }
 
     /// Runs one step of a command. True: the command is done, and its reply has been sent.
     private mutating func continueCommand(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
-        let state = unsafe resp
         let (head, words) = unsafe (long.pointee.head, long.pointee.words)
         // Expired fields of a hash are removed first. None are removed while the command iterates
         // over it.
         if unsafe long.pointee.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
-            let record = unsafe hashWithExpired(
-                words[Int(head.facts.firstKey)], head.context.table),
+            let record = inspect(head.facts, words, head.context).hashWithExpired(),
             store.expireFields(of: record) == .more
         {
             return false
@@ -308,29 +297,26 @@ extension Shard {
             // them.
             unsafe long.pointee.work = .keys(KeysWalk())
             if unsafe hasChanged(long) { walk = ListWalk() }
-            isDone = unsafe continueWalk(
-                &walk, head.facts, words, head.context, steps: Self.stepElements,
-                into: &long.pointee.out)
+            isDone = unsafe withCall(head.facts, words, head.context, into: &long.pointee.out) {
+                $0.step(&walk)
+            }
             unsafe long.pointee.work = .list(walk)
         case .members(var walk):
-            (walk.isSliced, walk.limitsBytes) = (true, true)
-            walk.mayStore = unsafe !long.pointee.mustBeginWriting
-            walk.steps = Self.membersPerStep(head.facts, wordCount: words.count, walk)
-            unsafe state.pointee.lent = long.pointee.lent
-            unsafe swap(&state.pointee.members, &long.pointee.gathered)
-            isDone = unsafe continueWalk(
-                &walk, head.facts, words, head.context, into: &long.pointee.out)
-            unsafe swap(&state.pointee.members, &long.pointee.gathered)
-            unsafe state.pointee.lent = nil
+            let mayStore = unsafe !long.pointee.mustBeginWriting
+            unsafe scratch.lent = long.pointee.lent
+            unsafe swap(&scratch.members, &long.pointee.gathered)
+            isDone = unsafe withCall(head.facts, words, head.context, into: &long.pointee.out) {
+                $0.step(&walk, mayStore: mayStore)
+            }
+            unsafe swap(&scratch.members, &long.pointee.gathered)
+            scratch.lent = nil
             unsafe long.pointee.work = .members(walk)
             if !isDone, !walk.isChanging, unsafe !countGathered(long) { isDone = true }
         case .keys(var walk):
             unsafe long.pointee.work = .list(ListWalk())
-            // A long pattern may be compared at every position of a long key.
-            let length = unsafe max(8, words[1].count)
-            let steps = max(1, Self.stepKeys * 64 / (length * length))
-            isDone = unsafe continueWalk(
-                &walk, words, head.context, steps: steps, into: &long.pointee.out)
+            isDone = unsafe withCall(head.facts, words, head.context, into: &long.pointee.out) {
+                $0.step(&walk)
+            }
             unsafe long.pointee.work = .keys(walk)
         case .whole:
             unsafe execute(head.facts, words, head.context, into: &long.pointee.out)
@@ -375,20 +361,6 @@ extension Shard {
         return isDone
     }
 
-    /// Each step looks up all sources again. So a step of a union visits at least as many members
-    /// as there are sources. Otherwise a union of many keys would take quadratic time.
-    private static func membersPerStep(
-        _ facts: CommandFacts, wordCount: Int, _ walk: MembersWalk
-    ) -> Int {
-        if facts.hasOneKey { return facts.flags.contains(.write) ? stepChanges : stepMembers }
-        if walk.isChanging { return stepGathered }
-        let sourceCount = max(1, walk.combination?.places.count ?? wordCount)
-        if walk.isGathered || walk.combination?.searchesAllSources == false {
-            return max(stepGathered, sourceCount)
-        }
-        return max(stepMembersMin, stepChanges / sourceCount)
-    }
-
     /// Whether a key of the command has changed since its last step: it has expired or was evicted.
     /// Then the command starts again with the current data.
     private mutating func hasChanged(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
@@ -427,7 +399,7 @@ extension Shard {
         if held.grow(by: more) { return true }
         replyMemory.callForRoom()
         unsafe long.pointee.out.removeAll()
-        unsafe long.pointee.out.error(Self.outOfRoom)
+        unsafe long.pointee.out.error(RedisError.outOfRoom)
         return false
     }
 

@@ -1,7 +1,8 @@
-import Storage
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 extension Message {
@@ -46,22 +47,22 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords, to target: Int
     ) -> Bool {
-        let state = unsafe resp
+        let resp = unsafe resp
         let packed = words.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax
         let size = MemoryLayout<Message.Command>.stride + (isInline ? packed : 0)
-        let mustSend = unsafe state.pointee.mustSend
+        let mustSend = unsafe resp.pointee.mustSend
         guard mustSend || target == number || mailbox(to: target).hasRoom(size) else {
             return false
         }
         guard mail.pending.hasFreeForRequest else {
             guard mustSend else { return false }
-            unsafe state.pointee.out.error(Self.busy)
+            unsafe resp.pointee.out.error(Self.busy)
             return true
         }
         if !isInline, !self.clientMemory.hasRoom(packed) {
             replyMemory.callForRoom()
-            unsafe state.pointee.out.error(Self.outOfRoom)
+            unsafe resp.pointee.out.error(RedisError.outOfRoom)
             return true
         }
         flushReplies(line)
@@ -69,7 +70,7 @@ extension Shard {
         // A command whose reply is discarded takes a reply slot too, which limits how many commands
         // are in flight.
         let ticket = awaitAnswer(line, [])
-        if unsafe state.pointee.mutes, let place = mail.pending.place(of: ticket) {
+        if unsafe resp.pointee.mutes, let place = mail.pending.place(of: ticket) {
             unsafe mail.pending.places[Int(place)].isMuted = true
         }
         if facts.flags.contains(.blocking), let place = mail.pending.place(of: ticket) {
@@ -134,12 +135,12 @@ extension Shard {
             if !transactions.unlockedKeys.isEmpty { restrictToLocked(&head, words) }
         } else if hasLocks, mustWait(head.facts, words, head.context) {
             guard head.facts.hasOneKey || mayLock(head.facts, words, head.context) else {
-                return refuseToWait(head, from: shard, Self.noPermission)
+                return refuseToWait(head, from: shard, RedisError.noPermission)
             }
             if hasOverdueScript { return refuseToWait(head, from: shard, Self.busyScript) }
             guard clientMemory.hasRoom(message.count) else {
                 replyMemory.callForRoom()
-                return refuseToWait(head, from: shard, Self.outOfRoom)
+                return refuseToWait(head, from: shard, RedisError.outOfRoom)
             }
             let claim = claim(head.facts, words, head.context)
             return unsafe queueBehindLock(message, claim, from: shard)
@@ -151,29 +152,29 @@ extension Shard {
         }
         if head.context.step == .whole, isLong(head.facts, words, head.context) {
             guard mayLock(head.facts, words, head.context) else {
-                return refuseToWait(head, from: shard, Self.noPermission)
+                return refuseToWait(head, from: shard, RedisError.noPermission)
             }
             return beginLong(head, words, from: shard)
         }
         if head.context.step == .borrow, isLongWithLent(head.facts, words, head.context) {
             return beginLong(head, words, from: shard)
         }
-        let state = unsafe resp
-        let start = unsafe state.pointee.out.count
+        let resp = unsafe resp
+        let start = unsafe resp.pointee.out.count
         let revealedBefore = store.revealedWrite
         store.revealedWrite = 0
-        unsafe state.pointee.out.version = head.context.version
+        unsafe resp.pointee.out.version = head.context.version
         let mark = store.logMark
         store.logMark = LogMark(transaction: head.context.transaction)
         // An earlier step has reserved log space for this one. Release it, so that this step can
         // use it.
         if head.context.isHolding { store.releaseLogRoom(for: head.context.transaction) }
-        unsafe state.pointee.mayWait =
+        scratch.mayWait =
             head.facts.flags.contains(.blocking) && !head.context.isHolding && head.ticket != 0
-        unsafe execute(head.facts, words, head.context, into: &state.pointee.out)
-        unsafe state.pointee.mayWait = false
-        if let wait = unsafe state.pointee.waits {
-            unsafe state.pointee.waits = nil
+        unsafe execute(head.facts, words, head.context, into: &resp.pointee.out)
+        scratch.mayWait = false
+        if let wait = scratch.waits {
+            scratch.waits = nil
             beginWaiting(head, words, wait, from: shard)
             store.logMark = mark
             store.revealedWrite = revealedBefore
@@ -182,18 +183,18 @@ extension Shard {
         let last = store.logMark.last
         store.noteUncommitted(store.logMark)
         store.logMark = mark
-        let reply = unsafe UnsafeRawBufferPointer(rebasing: state.pointee.out.written[start...])
+        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
         if head.ticket != 0 {
             unsafe postReply(
-                reply, Self.parts(state.pointee.out, from: start),
+                reply, Self.parts(resp.pointee.out, from: start),
                 telling: store.revealedWrite,
                 last: last, to: shard, ticket: head.ticket)
         }
         store.revealedWrite = revealedBefore
         if start == 0 {
-            unsafe state.pointee.out.removeAll()
+            unsafe resp.pointee.out.removeAll()
         } else {
-            unsafe state.pointee.out.rewind(to: start)
+            unsafe resp.pointee.out.rewind(to: start)
         }
         freeWords(head)
         serveWaiting()
@@ -211,7 +212,7 @@ extension Shard {
         _ head: Message.Command, from shard: Int, _ why: StaticString
     ) {
         if head.ticket != 0 {
-            let refusal = Array("-\(why)\r\n".utf8)
+            let refusal = RESPText.error(why)
             unsafe refusal.withUnsafeBytes {
                 unsafe postReply($0, telling: 0, to: shard, ticket: head.ticket)
             }
@@ -339,7 +340,7 @@ extension Shard {
                 heldBy: transaction.pointee.heldReplies, isNeeded: last > 0)
             if all == nil { replyMemory.callForRoom() }
             return unsafe transactionReplied(
-                transaction, slot, all ?? Array("-\(Self.outOfRoom)\r\n".utf8))
+                transaction, slot, all ?? RESPText.error(RedisError.outOfRoom))
         }
         let place = mail.pending.place(of: ticket)
         let isMuted = place.map { unsafe mail.pending.places[Int($0)].isMuted } ?? false

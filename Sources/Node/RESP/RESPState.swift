@@ -1,30 +1,21 @@
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
 import Wire
 
 /// The state that a shard needs to serve RESP. Its buffers are reused for every command.
 @safe struct RESPState: ~Copyable {
     let lookup = CommandLookup.make()
+    let scratch = UnsafeMutablePointer<CommandScratch>.allocate(capacity: 1)
     var out: RESPWriter
     var arguments = RESPArguments()
-    /// A buffer to build a value in, outside the arena.
-    var value = ScratchBuffer()
-    /// A buffer for the text of a value that is stored in another form.
-    var text = ScratchBuffer()
-    /// A buffer to build a collection in, before it is stored or sent as a reply.
-    var members = MemberBuffer()
-    /// Copies of other shards' records that the current command reads.
-    var lent: LentRecords? = nil
     /// Clients that wait for elements of this shard's keys.
     var waiting = WaitingClients()
     /// Blocked commands of this shard's clients that wait on several shards, by reply ticket; and
     /// the tickets of those that were woken.
     var parked: [UInt64: ParkedCommand] = [:]
     var called: [UInt64] = []
-    /// Whether the current command may block, and what it waits for.
-    var mayWait = false
-    var waits: (kind: ValueKind, ms: UInt64)? = nil
     var isServingWaiting = false
     /// Interpreters that are ready for a script.
     var machines = IdleMachines()
@@ -52,8 +43,6 @@ import Wire
     var stalled: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
     /// Connections that wait for the reply to SAVE.
     var saves: [SaveWaiter] = []
-    /// The commands of a MULTI are running.
-    var isInTransaction = false
     /// A message to another shard must be sent now, even if the mailbox is full: the command's
     /// bytes are freed right after.
     var mustSend = false
@@ -72,9 +61,13 @@ import Wire
     /// Keys that changed in this turn. Collected only while some client of the node uses tracking.
     var invalidated = InvalidatedKeys()
 
-    init(shard: Int, hashing: KeyHash, countedIn clientMemory: ClientMemory) {
+    init(
+        shard: Int, hashing: KeyHash, tunables: Guarded<Tunables>,
+        countedIn clientMemory: ClientMemory
+    ) {
         out = RESPWriter(capacity: 16 * 1024, countedIn: clientMemory)
         nextID = UInt64(shard) + 1
         channels = Channels(hashing: hashing)
+        unsafe scratch.initialize(to: CommandScratch(lookup: lookup, tunables: tunables))
     }
 }

@@ -2,6 +2,7 @@ import Buffers
 import Journal
 import Keyspace
 import Machine
+import RedisCommands
 import Wire
 
 /// A transaction over several shards, as its coordinator sees it: MULTI/EXEC, or one command with
@@ -120,7 +121,7 @@ import Wire
     /// The memory that a reply needs in addition to its bytes.
     static let replyHeadBytes = 64
     /// Shared by all replies, because every command in the queue may get this error.
-    static let outOfRoom = Array("-\(Shard.outOfRoom)\r\n".utf8)
+    static let outOfRoom = RESPText.error(RedisError.outOfRoom)
 
     /// Slots of the transaction's pending replies: a whole command has its number, parts count from
     /// `partSlot`, and a lock grant has `grantSlot`.

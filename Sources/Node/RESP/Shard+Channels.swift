@@ -1,7 +1,8 @@
-import Storage
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// SUBSCRIBE, PUBLISH and similar commands. A shard knows the channels of its own connections. A
@@ -35,8 +36,8 @@ extension Shard {
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
             if !mayListen(line) {
                 line.flags.insert(.closeAfterReply)
-                let state = unsafe resp
-                return unsafe state.pointee.out.error("ERR max number of clients reached")
+                let resp = unsafe resp
+                return unsafe resp.pointee.out.error("ERR max number of clients reached")
             }
             for place in 1..<max(1, words.count) {
                 unsafe addSubscription(line, session, words[place], kind)
@@ -48,10 +49,10 @@ extension Shard {
             unsafe confirm(session, facts.command, words[place])
         }
         guard words.count == 1 else { return }
-        let state = unsafe resp
+        let resp = unsafe resp
         let own = unsafe Self.own(session, kind)
         if own.count == 0 { unsafe confirm(session, facts.command, nil) }
-        while let name = unsafe state.pointee.channels.firstName(of: own.subscriber) {
+        while let name = unsafe resp.pointee.channels.firstName(of: own.subscriber) {
             unsafe name.withUnsafeBytes { name in
                 unsafe removeSubscription(session, name, kind)
                 unsafe confirm(session, facts.command, name)
@@ -63,33 +64,33 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
         _ name: UnsafeRawBufferPointer, _ kind: Channels.Kind
     ) {
-        let state = unsafe resp
+        let resp = unsafe resp
         var own = unsafe Self.own(session, kind)
         let isCompared = unsafe kind == .pattern && !Channels.isBeginning(name)
-        let cost = unsafe state.pointee.channels.cost(
+        let cost = unsafe resp.pointee.channels.cost(
             of: own.subscriber, name, kind: kind)
         if let cost {
             let count = unsafe session.pointee.subscriptionCount
             guard count < Self.subscriptionsMax, own.compared < Self.comparedMax || !isCompared
             else {
-                return unsafe state.pointee.out.error("ERR Too many subscriptions")
+                return unsafe resp.pointee.out.error("ERR Too many subscriptions")
             }
             guard replyMemory.reserve(cost) else {
                 replyMemory.callForRoom()
-                return unsafe state.pointee.out.error(Self.outOfRoom)
+                return unsafe resp.pointee.out.error(RedisError.outOfRoom)
             }
             let user = unsafe session.pointee.context.asker
             if isCompared, user.isOrdinaryUser,
-                unsafe !state.pointee.channels.add(pattern: name, for: user.principal)
+                unsafe !resp.pointee.channels.add(pattern: name, for: user.principal)
             {
                 self.clientMemory.release(cost)
-                return unsafe state.pointee.out.error(
+                return unsafe resp.pointee.out.error(
                     "ERR Too many patterns for one user: those of the form prefix* do not count")
             }
             if own.subscriber == Channels.none {
-                own.subscriber = unsafe state.pointee.channels.addSubscriber(line.number)
+                own.subscriber = unsafe resp.pointee.channels.addSubscriber(line.number)
             }
-            unsafe state.pointee.channels.subscribe(own.subscriber, to: name, kind: kind)
+            unsafe resp.pointee.channels.subscribe(own.subscriber, to: name, kind: kind)
             own.count += 1
             if isCompared { own.compared += 1 }
             unsafe keep(own, kind, session)
@@ -141,12 +142,12 @@ extension Shard {
     /// Ends all subscriptions of a connection. Nothing is delivered from now on, but thousands of
     /// subscriptions are removed over the following turns.
     mutating func dropSubscriptions(_ session: UnsafeMutablePointer<RESPSession>) {
-        let state = unsafe resp
-        unsafe state.pointee.channels.leave(session.pointee.channels.subscriber)
-        unsafe state.pointee.channels.leave(session.pointee.patterns.subscriber)
+        let resp = unsafe resp
+        unsafe resp.pointee.channels.leave(session.pointee.channels.subscriber)
+        unsafe resp.pointee.channels.leave(session.pointee.patterns.subscriber)
         unsafe session.pointee.channels = Channels.Own()
         unsafe session.pointee.patterns = Channels.Own()
-        unsafe state.pointee.channels.leave(session.pointee.shardedChannels.subscriber)
+        unsafe resp.pointee.channels.leave(session.pointee.shardedChannels.subscriber)
         unsafe session.pointee.shardedChannels = Channels.Own()
         endSubscriptions()
     }
@@ -163,18 +164,18 @@ extension Shard {
         _ session: UnsafeMutablePointer<RESPSession>, _ command: RESPCommand,
         _ name: UnsafeRawBufferPointer?
     ) {
-        let state = unsafe resp
-        unsafe state.pointee.out.version = session.pointee.context.version
-        unsafe state.pointee.out.push(3)
-        unsafe state.pointee.out.bulk(command.rawValue)
+        let resp = unsafe resp
+        unsafe resp.pointee.out.version = session.pointee.context.version
+        unsafe resp.pointee.out.push(3)
+        unsafe resp.pointee.out.bulk(command.rawValue)
         if let name = unsafe name {
-            unsafe state.pointee.out.bulk(name)
+            unsafe resp.pointee.out.bulk(name)
         } else {
-            unsafe state.pointee.out.null()
+            unsafe resp.pointee.out.null()
         }
         // Sharded channels are counted separately.
         let isSharded = command == .ssubscribe || command == .sunsubscribe
-        unsafe state.pointee.out.integer(
+        unsafe resp.pointee.out.integer(
             isSharded
                 ? session.pointee.shardedChannels.count
                 : session.pointee.channels.count + session.pointee.patterns.count)
@@ -184,26 +185,26 @@ extension Shard {
     /// place of replies, so only a few commands are allowed. False: the error has been written, or
     /// the reply to PING.
     mutating func isAllowedWhileSubscribed(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
-        let state = unsafe resp
+        let resp = unsafe resp
         switch facts.command {
         case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe,
             .quit, .reset:
             return true
         case .ping:
-            unsafe state.pointee.out.array(2)
-            unsafe state.pointee.out.bulk("pong")
+            unsafe resp.pointee.out.array(2)
+            unsafe resp.pointee.out.bulk("pong")
             if words.count > 1 {
-                unsafe state.pointee.out.bulk(words[1])
+                unsafe resp.pointee.out.bulk(words[1])
             } else {
-                unsafe state.pointee.out.bulk("")
+                unsafe resp.pointee.out.bulk("")
             }
         default:
-            unsafe state.pointee.out.begin(error: "ERR Can't execute '")
-            unsafe state.pointee.out.add(facts.command.rawValue)
-            unsafe state.pointee.out.add(
+            unsafe resp.pointee.out.begin(error: "ERR Can't execute '")
+            unsafe resp.pointee.out.add(facts.command.rawValue)
+            unsafe resp.pointee.out.add(
                 "': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             )
-            unsafe state.pointee.out.endLine()
+            unsafe resp.pointee.out.endLine()
         }
         return false
     }
@@ -236,12 +237,12 @@ extension Shard {
     private mutating func deliverSharded(
         _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer
     ) -> Int {
-        let state = unsafe resp
+        let resp = unsafe resp
         var delivered = 0
-        var next = unsafe state.pointee.channels.firstSubscription(of: channel, kind: .sharded)
+        var next = unsafe resp.pointee.channels.firstSubscription(of: channel, kind: .sharded)
         while next != Channels.none {
-            let index = unsafe state.pointee.channels.connection(of: next)
-            next = unsafe state.pointee.channels.subscription(after: next)
+            let index = unsafe resp.pointee.channels.connection(of: next)
+            next = unsafe resp.pointee.channels.subscription(after: next)
             guard index != Channels.none else { continue }
             push(to: transport.line(index)) { out in
                 out.push(3)
@@ -270,13 +271,13 @@ extension Shard {
         _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer,
         where mayRead: (Asker) -> Bool
     ) -> Int {
-        let state = unsafe resp
-        guard unsafe !state.pointee.channels.isEmpty else { return 0 }
+        let resp = unsafe resp
+        guard unsafe !resp.pointee.channels.isEmpty else { return 0 }
         var delivered = 0
-        var next = unsafe state.pointee.channels.firstSubscription(of: channel)
+        var next = unsafe resp.pointee.channels.firstSubscription(of: channel)
         while next != Channels.none {
-            let index = unsafe state.pointee.channels.connection(of: next)
-            next = unsafe state.pointee.channels.subscription(after: next)
+            let index = unsafe resp.pointee.channels.connection(of: next)
+            next = unsafe resp.pointee.channels.subscription(after: next)
             guard index != Channels.none, mayRead(asker(on: transport.line(index))) else {
                 continue
             }
@@ -288,17 +289,17 @@ extension Shard {
             }
             delivered += 1
         }
-        guard unsafe state.pointee.channels.patternCount > 0 else { return delivered }
+        guard unsafe resp.pointee.channels.patternCount > 0 else { return delivered }
         turn.isClockDue = true
         var patterns: [UInt32] = []
-        unsafe state.pointee.channels.findPatterns(for: channel, into: &patterns)
+        unsafe resp.pointee.channels.findPatterns(for: channel, into: &patterns)
         for number in patterns {
-            let pattern = unsafe state.pointee.channels.pattern(number)
+            let pattern = unsafe resp.pointee.channels.pattern(number)
             guard unsafe Glob.matches(pattern, channel) else { continue }
-            next = unsafe state.pointee.channels.firstSubscription(ofPattern: number)
+            next = unsafe resp.pointee.channels.firstSubscription(ofPattern: number)
             while next != Channels.none {
-                let index = unsafe state.pointee.channels.connection(of: next)
-                next = unsafe state.pointee.channels.subscription(after: next)
+                let index = unsafe resp.pointee.channels.connection(of: next)
+                next = unsafe resp.pointee.channels.subscription(after: next)
                 guard index != Channels.none, mayRead(asker(on: transport.line(index))) else {
                     continue
                 }
@@ -327,31 +328,31 @@ extension Shard {
         else { return }
         guard line.blockCount < Self.waitingBlocksMax, hasReplyRoom(line)
         else { return close(line) }
-        let state = unsafe resp
-        unsafe state.pointee.pushed.removeAll()
-        unsafe state.pointee.pushed.version = session.pointee.context.version
-        unsafe write(&state.pointee.pushed)
+        let resp = unsafe resp
+        unsafe resp.pointee.pushed.removeAll()
+        unsafe resp.pointee.pushed.version = session.pointee.context.version
+        unsafe write(&resp.pointee.pushed)
         _ = writer(line)
-        if unsafe !append(line, state.pointee.pushed.written) { close(line) }
+        if unsafe !append(line, resp.pointee.pushed.written) { close(line) }
     }
 
     // MARK: PUBSUB
 
     mutating func pubsubCommand(_ words: RESPWords, into out: inout RESPWriter) {
         let name = unsafe words[1]
-        guard let row = unsafe subcommand(.pubsub, name) else {
-            return unsafe unknownSubcommand(.pubsub, name, into: &out)
+        guard let row = unsafe RESPCommand.pubsub.subcommand(name) else {
+            return unsafe out.unknownSubcommand(.pubsub, name)
         }
         guard row.takes(words.count) else {
-            return unsafe wrongSubcommandArity(.pubsub, name, into: &out)
+            return unsafe out.wrongSubcommandArity(.pubsub, name)
         }
-        let state = unsafe resp
+        let resp = unsafe resp
         switch row.name {
         case "channels", "shardchannels":
             let start = out.count
             var count = 0
             let kind: Channels.Kind = row.name == "channels" ? .channel : .sharded
-            unsafe state.pointee.channels.forEachChannel(kind: kind) { channel in
+            unsafe resp.pointee.channels.forEachChannel(kind: kind) { channel in
                 guard unsafe words.count < 3 || Glob.matches(words[2], channel) else { return }
                 unsafe out.bulk(channel)
                 count += 1
@@ -363,17 +364,17 @@ extension Shard {
             for place in 2..<max(2, words.count) {
                 unsafe out.bulk(words[place])
                 unsafe out.integer(
-                    state.pointee.channels.listenerCount(of: words[place], kind: kind))
+                    resp.pointee.channels.listenerCount(of: words[place], kind: kind))
             }
         case "numpat":
-            guard unsafe self.state.pointee.shardCount > 1 else {
-                return out.integer(unsafe state.pointee.channels.patternCount)
+            guard unsafe state.pointee.shardCount > 1 else {
+                return out.integer(unsafe resp.pointee.channels.patternCount)
             }
             // Each shard lists its patterns instead of counting them, because two shards may have
             // the same pattern.
-            unsafe out.array(state.pointee.channels.patternCount)
-            unsafe state.pointee.channels.forEachChannel(kind: .pattern) { unsafe out.bulk($0) }
-        default: help(.pubsub, into: &out)
+            unsafe out.array(resp.pointee.channels.patternCount)
+            unsafe resp.pointee.channels.forEachChannel(kind: .pattern) { unsafe out.bulk($0) }
+        default: out.help(.pubsub)
         }
     }
 
@@ -382,25 +383,25 @@ extension Shard {
         let name = unsafe words[1]
         if unsafe name.isOption("numpat") {
             let names = parts.map { part in
-                unsafe part.reply.withUnsafeBytes { unsafe ReplyText.elements($0) }
+                RESPText.elements(part.reply)
             }
-            return Array(":\(Set(names.joined()).count)\r\n".utf8)
+            return RESPText.integer(Set(names.joined()).count)
         }
         let lists = parts.map { part in
-            unsafe part.reply.withUnsafeBytes { unsafe ReplyText.elements($0) }
+            RESPText.elements(part.reply)
         }
         if unsafe name.isOption("channels") || name.isOption("shardchannels") {
             let names = Set(lists.joined())
-            return Array("*\(names.count)\r\n".utf8) + names.joined()
+            return RESPText.array(names.count) + names.joined()
         }
         if unsafe name.isOption("numsub") || name.isOption("shardnumsub"), let first = lists.first {
-            var reply = Array("*\(first.count)\r\n".utf8)
+            var reply = RESPText.array(first.count)
             for place in stride(from: 0, to: first.count, by: 2) {
                 let sum = lists.reduce(Int64(0)) { sum, list in
-                    unsafe sum
-                        + (list[place + 1].withUnsafeBytes { unsafe ReplyText.number($0) } ?? 0)
+                    sum
+                        + (RESPText.number(list[place + 1]) ?? 0)
                 }
-                reply += first[place] + Array(":\(sum)\r\n".utf8)
+                reply += first[place] + RESPText.integer(sum)
             }
             return reply
         }

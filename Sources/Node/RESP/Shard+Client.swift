@@ -1,6 +1,7 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// CLIENT and its subcommands.
@@ -8,47 +9,47 @@ extension Shard {
     mutating func client(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) {
-        let state = unsafe resp
+        let resp = unsafe resp
         let name = unsafe words[1]
-        guard let row = unsafe subcommand(.client, name) else {
-            return unsafe unknownSubcommand(.client, name, into: &state.pointee.out)
+        guard let row = unsafe RESPCommand.client.subcommand(name) else {
+            return unsafe resp.pointee.out.unknownSubcommand(.client, name)
         }
         guard row.takes(words.count) else {
-            return unsafe wrongSubcommandArity(.client, name, into: &state.pointee.out)
+            return unsafe resp.pointee.out.wrongSubcommandArity(.client, name)
         }
         switch row.name {
-        case "id": unsafe state.pointee.out.integer(Int64(session.pointee.id))
+        case "id": unsafe resp.pointee.out.integer(Int64(session.pointee.id))
         case "getname":
             if unsafe session.pointee.name.isEmpty {
-                unsafe state.pointee.out.null()
+                unsafe resp.pointee.out.null()
             } else {
                 unsafe session.pointee.name.withUnsafeBytes {
-                    unsafe state.pointee.out.bulk($0)
+                    unsafe resp.pointee.out.bulk($0)
                 }
             }
         case "setname":
             guard unsafe Self.isName(words[2]) else {
-                return unsafe state.pointee.out.error(Self.badName)
+                return unsafe resp.pointee.out.error(Self.badName)
             }
             unsafe session.pointee.name = unsafe Array(words[2])
-            unsafe state.pointee.out.ok()
-        case "setinfo": unsafe setInfo(session, words, into: &state.pointee.out)
+            unsafe resp.pointee.out.ok()
+        case "setinfo": unsafe setInfo(session, words, into: &resp.pointee.out)
         case "getredir":
-            unsafe state.pointee.out.integer(session.pointee.shownRedirect)
-        case "tracking": unsafe track(line, session, words, into: &state.pointee.out)
-        case "caching": unsafe cache(session, words, into: &state.pointee.out)
-        case "trackinginfo": unsafe trackingInfo(session, into: &state.pointee.out)
+            unsafe resp.pointee.out.integer(session.pointee.shownRedirect)
+        case "tracking": unsafe track(line, session, words, into: &resp.pointee.out)
+        case "caching": unsafe cache(session, words, into: &resp.pointee.out)
+        case "trackinginfo": unsafe trackingInfo(session, into: &resp.pointee.out)
         case "no-evict", "no-touch":
             let word = unsafe words[2]
             guard unsafe word.isOption("on") || word.isOption("off") else {
-                return unsafe state.pointee.out.error(Self.syntaxError)
+                return unsafe resp.pointee.out.error(RedisError.syntax)
             }
-            unsafe state.pointee.out.ok()
+            unsafe resp.pointee.out.ok()
         case "reply":
             let word = unsafe words[2]
             if unsafe word.isOption("on") {
                 unsafe session.pointee.replies = .on
-                unsafe state.pointee.out.ok()
+                unsafe resp.pointee.out.ok()
             } else if unsafe word.isOption("off") {
                 unsafe session.pointee.replies = .off
             } else if unsafe word.isOption("skip") {
@@ -58,16 +59,16 @@ extension Shard {
                 case .off, .skipNext: break
                 }
             } else {
-                unsafe state.pointee.out.error(Self.syntaxError)
+                unsafe resp.pointee.out.error(RedisError.syntax)
             }
         case "info":
             let text = unsafe clientLine(line, session)
-            unsafe state.pointee.out.verbatim("txt", text + "\n")
-        case "pause", "unpause": unsafe pauseClients(words, into: &state.pointee.out)
+            unsafe resp.pointee.out.verbatim("txt", text + "\n")
+        case "pause", "unpause": unsafe pauseClients(words, into: &resp.pointee.out)
         case "list", "kill", "unblock":
-            unsafe listOrKillClients(session, words, into: &state.pointee.out)
-        case "help": unsafe help(.client, into: &state.pointee.out)
-        default: unsafe unknownSubcommand(.client, name, into: &state.pointee.out)
+            unsafe listOrKillClients(session, words, into: &resp.pointee.out)
+        case "help": unsafe resp.pointee.out.help(.client)
+        default: unsafe resp.pointee.out.unknownSubcommand(.client, name)
         }
     }
 
@@ -145,61 +146,4 @@ extension Shard {
 
     // MARK: Subcommands
 
-    mutating func subcommand(_ command: RESPCommand, _ name: UnsafeRawBufferPointer) -> CommandRow?
-    {
-        let asked = unsafe String(decoding: name, as: UTF8.self).lowercased()
-        return CommandTable.row(command).subcommands.first { $0.name == asked }
-    }
-
-    mutating func unknownSubcommand(
-        _ command: RESPCommand, _ name: UnsafeRawBufferPointer, into out: inout RESPWriter
-    ) {
-        out.begin(error: "ERR unknown subcommand '")
-        unsafe out.addPrintable(
-            UnsafeRawBufferPointer(rebasing: name[..<min(name.count, 128)]))
-        out.add("'. Try ")
-        out.add(command.rawValue.uppercased())
-        out.add(" HELP.")
-        out.endLine()
-    }
-
-    mutating func wrongSubcommandArity(
-        _ command: RESPCommand, _ name: UnsafeRawBufferPointer, into out: inout RESPWriter
-    ) {
-        out.begin(error: "ERR wrong number of arguments for '")
-        out.add(command.rawValue)
-        out.add("|")
-        out.add(unsafe String(decoding: name, as: UTF8.self).lowercased())
-        out.add("' command")
-        out.endLine()
-    }
-
-    /// `HELP`: for each subcommand a line with its syntax, and one that says what it does.
-    mutating func help(_ command: RESPCommand, into out: inout RESPWriter) {
-        let row = CommandTable.row(command)
-        let name = row.name.uppercased()
-        out.array(1 + row.subcommands.count * 2)
-        out.simple("<subcommand> [<arg> [value] [opt] ...]. Subcommands are:", of: name)
-        for sub in row.subcommands {
-            out.line(sub.name.uppercased() + (sub.syntax.isEmpty ? "" : " " + sub.syntax))
-            out.line("    " + sub.summary)
-        }
-    }
-}
-
-extension RESPWriter {
-    /// Writes a simple string: `+NAME text`.
-    mutating func simple(_ text: StaticString, of name: String) {
-        add(byte: UInt8(ascii: "+"))
-        add(name)
-        add(" ")
-        add(text)
-        endLine()
-    }
-
-    mutating func line(_ text: String) {
-        add(byte: UInt8(ascii: "+"))
-        add(text)
-        endLine()
-    }
 }

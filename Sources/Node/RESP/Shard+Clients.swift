@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import RedisCommands
 import Wire
 
 /// CLIENT LIST and CLIENT KILL, for the connections of all shards. Each shard lists or closes its
@@ -17,38 +18,15 @@ extension Shard {
         _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
-        guard
-            let filter = clientFilter(words, words.count, into: &out)
-        else { return }
-        let asker = unsafe session.pointee.id
-        if filter.kills {
-            let killed = killClients(filter, asker: asker)
-            return filter.reply(killed: killed, into: &out)
-        }
-        out.verbatim("txt", clientList(filter, asker: asker))
+        guard let filter = ClientFilter.read(words, into: &out) else { return }
+        unsafe filter.reply(to: [clients(filter, asker: session.pointee.id)], into: &out)
     }
 
-    /// The filter in a command's first `count` words. nil: the error has been written.
-    mutating func clientFilter(
-        _ words: RESPWords, _ count: Int, into out: inout RESPWriter
-    ) -> ClientFilter? {
-        if unsafe words[1].isOption("unblock") {
-            return ClientFilter.unblock(words, count, into: &out)
-        }
-        guard unsafe words[1].isOption("kill") else {
-            return ClientFilter.list(words, count, into: &out)
-        }
-        return ClientFilter.kill(words, count, into: &out)
-    }
-
-    /// Runs this shard's part of CLIENT LIST or CLIENT KILL. The last word is the id of the client
-    /// that sent the command.
-    mutating func executeClients(_ words: RESPWords, into out: inout RESPWriter) {
-        let count = words.count - 1
-        guard let filter = clientFilter(words, count, into: &out) else { return }
-        let asker = UInt64(unsafe RESPNumber.integer(words[count]) ?? 0)
-        if filter.kills { return out.integer(killClients(filter, asker: asker)) }
-        out.bulk(clientList(filter, asker: asker))
+    /// This shard's part of the reply: its lines of CLIENT LIST, or how many clients it has closed.
+    mutating func clients(_ filter: ClientFilter, asker: UInt64) -> [UInt8] {
+        filter.kills
+            ? RESPText.integer(killClients(filter, asker: asker))
+            : Array(clientList(filter, asker: asker).utf8)
     }
 
     private mutating func clientList(_ filter: ClientFilter, asker: UInt64) -> String {
@@ -102,9 +80,14 @@ struct ClientFilter {
     private var user: [UInt8]?
     private var sparesAsker = false
 
-    static func list(
-        _ words: RESPWords, _ count: Int, into out: inout RESPWriter
-    ) -> ClientFilter? {
+    /// nil: the error has been written.
+    static func read(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
+        if unsafe words[1].isOption("unblock") { return unblock(words, into: &out) }
+        return unsafe words[1].isOption("kill") ? kill(words, into: &out) : list(words, into: &out)
+    }
+
+    private static func list(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
+        let count = words.count
         var filter = ClientFilter()
         if count == 2 { return filter }
         if count == 4, unsafe words[2].isOption("type") {
@@ -131,9 +114,8 @@ struct ClientFilter {
     /// The reply to a client that is unblocked.
     enum Unblocking { case timeout, error }
 
-    static func unblock(
-        _ words: RESPWords, _ count: Int, into out: inout RESPWriter
-    ) -> ClientFilter? {
+    private static func unblock(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
+        let count = words.count
         var filter = ClientFilter()
         filter.kills = true
         filter.unblocks = .timeout
@@ -151,9 +133,8 @@ struct ClientFilter {
         return filter
     }
 
-    static func kill(
-        _ words: RESPWords, _ count: Int, into out: inout RESPWriter
-    ) -> ClientFilter? {
+    private static func kill(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
+        let count = words.count
         var filter = ClientFilter()
         filter.kills = true
         if count == 3 {
@@ -234,8 +215,12 @@ struct ClientFilter {
         }
     }
 
-    /// The reply to KILL.
-    func reply(killed: Int, into out: inout RESPWriter) {
+    /// Joins the parts of all shards.
+    func reply(to parts: [[UInt8]], into out: inout RESPWriter) {
+        guard kills else {
+            return out.verbatim("txt", String(decoding: parts.joined(), as: UTF8.self))
+        }
+        let killed = parts.reduce(0) { $0 + (RESPText.number($1) ?? 0) }
         guard isOldForm else { return out.integer(killed) }
         if killed > 0 { out.ok() } else { out.error("ERR No such client") }
     }

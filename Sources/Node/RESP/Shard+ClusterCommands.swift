@@ -1,6 +1,7 @@
-import Storage
 import Cluster
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// Whether WAIT can confirm a connection's writes that read first.

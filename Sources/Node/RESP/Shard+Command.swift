@@ -1,6 +1,7 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// Decides what happens to a command: it is refused, queued, executed here, or sent to the shard
@@ -10,17 +11,17 @@ extension Shard {
     mutating func command(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
-        let state = unsafe resp
-        if unsafe session.pointee.replies != .on, unsafe !state.pointee.mutes {
+        let resp = unsafe resp
+        if unsafe session.pointee.replies != .on, unsafe !resp.pointee.mutes {
             return unsafe commandWithoutReply(line, session, words)
         }
         unsafe session.pointee.lastMs = turn.nowMs
         if unsafe turn.wallMs >= session.pointee.apiKeyEndsAtMs {
-            unsafe state.pointee.out.error("NOAUTH the API key has expired")
+            unsafe resp.pointee.out.error("NOAUTH the API key has expired")
             line.flags.insert(.closeAfterReply)
             return true
         }
-        guard let facts = unsafe state.pointee.lookup.find(words[0]) else {
+        guard let facts = unsafe resp.pointee.lookup.find(words[0]) else {
             if unsafe words[0].isOption("post") || words[0].isOption("host:") {
                 // Browsers let a web page send a form to this port, with Redis commands in the
                 // body. Close the connection before the body is parsed.
@@ -28,7 +29,7 @@ extension Shard {
                 return true
             }
             unsafe breakQueue(session)
-            unsafe unknownCommand(words, into: &state.pointee.out)
+            unsafe resp.pointee.out.unknownCommand(words)
             return true
         }
         unsafe session.pointee.lastCommand = facts.command
@@ -38,22 +39,22 @@ extension Shard {
                 return true
             }
             unsafe breakQueue(session)
-            unsafe wrongArity(facts.command, into: &state.pointee.out)
+            unsafe resp.pointee.out.wrongArity(facts.command)
             return true
         }
         if unsafe !session.pointee.isServed, !facts.flags.contains(.noAuth) {
-            unsafe state.pointee.out.error(Self.denied)
+            unsafe resp.pointee.out.error(Self.denied)
             return true
         }
         if isLoading, !facts.flags.contains(.loading) {
-            unsafe state.pointee.out.error("LOADING Redis is loading the dataset in memory")
+            unsafe resp.pointee.out.error("LOADING Redis is loading the dataset in memory")
             return true
         }
         if words.count > 1024, unsafe session.pointee.context.asker.isOrdinaryUser,
-            let refusal = wordsRefusal(facts, words)
+            let refusal = Call.wordsRefusal(facts, words)
         {
             unsafe breakQueue(session)
-            unsafe state.pointee.out.error(refusal)
+            unsafe resp.pointee.out.error(refusal)
             return true
         }
         if !facts.hasOneKey, unsafe !mayRun(session, facts, words) {
@@ -62,7 +63,8 @@ extension Shard {
         }
         if !facts.hasOneKey, !hasStorableKeys(facts, words) {
             unsafe breakQueue(session)
-            unsafe writeFailure(.tooLarge, into: &state.pointee.out)
+            unsafe resp.pointee.out.error(
+                RedisError.refusal(.tooLarge, isInCluster: store.isInCluster))
             return true
         }
         if facts.flags.contains(.blocking), unsafe !mayWait(session, facts, words) {
@@ -71,10 +73,10 @@ extension Shard {
         }
         if !facts.hasOneKey, !hasShortNames(facts, words) {
             unsafe breakQueue(session)
-            unsafe state.pointee.out.error(Self.longPattern)
+            unsafe resp.pointee.out.error(RedisError.longPattern)
             return true
         }
-        let care = unsafe self.state.pointee.desk.care
+        let care = unsafe state.pointee.desk.care
         if !care.isEmpty {
             switch unsafe take(care, line, session, facts, words) {
             case .carryOut: break
@@ -88,13 +90,13 @@ extension Shard {
         {
             return true
         }
-        if unsafe state.pointee.mutes, facts.flags.contains(.readonly) {
+        if unsafe resp.pointee.mutes, facts.flags.contains(.readonly) {
             // Skip the read: its only effect is the reply, which would be discarded.
             countCommand(facts)
             return true
         }
-        unsafe state.pointee.served = line.number
-        defer { unsafe state.pointee.served = nil }
+        unsafe resp.pointee.served = line.number
+        defer { unsafe resp.pointee.served = nil }
         return unsafe carryOut(line, session, facts, words)
     }
 
@@ -109,9 +111,9 @@ extension Shard {
             let target = unsafe store.shard(of: key, in: table)
             let context = unsafe session.pointee.context
             if target == number, !hasLocks, !isLong(facts, words, context) {
-                let state = unsafe resp
-                unsafe state.pointee.out.version = session.pointee.context.version
-                unsafe execute(facts, words, session.pointee.context, into: &state.pointee.out)
+                let resp = unsafe resp
+                unsafe resp.pointee.out.version = session.pointee.context.version
+                unsafe execute(facts, words, session.pointee.context, into: &resp.pointee.out)
                 serveWaiting()
                 return true
             }
@@ -126,15 +128,15 @@ extension Shard {
     private mutating func commandWithoutReply(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
-        let state = unsafe resp
+        let resp = unsafe resp
         flushReplies(line)
-        unsafe state.pointee.mutes = true
-        unsafe state.pointee.confirms = false
+        unsafe resp.pointee.mutes = true
+        unsafe resp.pointee.confirms = false
         let isTaken = unsafe command(line, session, words)
-        unsafe state.pointee.mutes = false
+        unsafe resp.pointee.mutes = false
         guard isTaken else { return false }
-        if unsafe session.pointee.replies != .on, unsafe !state.pointee.confirms {
-            unsafe state.pointee.out.removeAll()
+        if unsafe session.pointee.replies != .on, unsafe !resp.pointee.confirms {
+            unsafe resp.pointee.out.removeAll()
             store.revealedWrite = 0
         }
         if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
@@ -149,18 +151,18 @@ extension Shard {
     private mutating func mayRun(
         _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
-        let state = unsafe resp
+        let resp = unsafe resp
         var flags = facts.flags
         switch facts.command {
         case .client, .config, .object, .command, .pubsub, .cluster, .slowlog, .latency, .memory,
             .acl, .script, .function:
             guard words.count > 1 else { break }
-            guard let row = unsafe subcommand(facts.command, words[1]) else {
-                unsafe unknownSubcommand(facts.command, words[1], into: &state.pointee.out)
+            guard let row = unsafe facts.command.subcommand(words[1]) else {
+                unsafe resp.pointee.out.unknownSubcommand(facts.command, words[1])
                 return false
             }
             guard row.takes(words.count) else {
-                unsafe wrongSubcommandArity(facts.command, words[1], into: &state.pointee.out)
+                unsafe resp.pointee.out.wrongSubcommandArity(facts.command, words[1])
                 return false
             }
             flags = row.flags
@@ -168,14 +170,14 @@ extension Shard {
         default: break
         }
         if let refusal = unsafe userRefusal(facts, words, session.pointee.context) {
-            unsafe state.pointee.out.error(refusal)
+            unsafe resp.pointee.out.error(refusal)
             return false
         }
-        if flags.contains(.scripting), unsafe self.state.pointee.options.everybodyRunsScripts {
+        if flags.contains(.scripting), unsafe state.pointee.options.everybodyRunsScripts {
             return true
         }
         guard flags.contains(.adminOnly), unsafe !mayAdminister(session) else { return true }
-        unsafe state.pointee.out.error(
+        unsafe resp.pointee.out.error(
             flags.contains(.scripting) ? Self.scriptsNeedAdmin : Self.adminNeeded)
         return false
     }
@@ -193,7 +195,7 @@ extension Shard {
             // The keys may be on other shards, so each counts as new.
             let bytes = (1..<words.count).reduce(0) { unsafe $0 + words[$1].count }
             return store.fitsQuota(keys: words.count / 2, bytes: bytes, context.asker)
-                ? nil : Self.overQuota
+                ? nil : RedisError.overQuota
         case .publish where unsafe words[1].bytes.equals(Self.topologyChannel):
             // Clients trust this channel: they send their passwords to the members that its
             // messages name.
@@ -255,23 +257,21 @@ extension Shard {
     private mutating func mayWait(
         _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
-        let state = unsafe resp
+        let resp = unsafe resp
         let context = unsafe session.pointee.context
         var count = 0
         for place in facts.keys(words) {
             count += 1
             guard count <= Self.waitedKeysMax else {
-                unsafe state.pointee.out.error("ERR a blocking command has at most 1024 keys")
+                unsafe resp.pointee.out.error("ERR a blocking command has at most 1024 keys")
                 return false
             }
             if unsafe mayLock(words[place], context.table, context.asker) { continue }
-            unsafe state.pointee.out.error(Self.noPermission)
+            unsafe resp.pointee.out.error(RedisError.noPermission)
             return false
         }
         return true
     }
-
-    static var longPattern: StaticString { "ERR a channel or a pattern has at most 1024 bytes" }
 
     /// Whether a command's channels and patterns are no longer than a key may be. A pattern may be
     /// compared at every position of a text, so two long ones would keep the shard busy for hours.
@@ -295,8 +295,8 @@ extension Shard {
     private mutating func refuseExec(_ session: UnsafeMutablePointer<RESPSession>) {
         unsafe session.pointee.queue = nil
         unsafe session.pointee.unwatch()
-        let state = unsafe resp
-        unsafe state.pointee.out.error(
+        let resp = unsafe resp
+        unsafe resp.pointee.out.error(
             "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
         )
     }
@@ -312,8 +312,8 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
-        let state = unsafe resp
-        unsafe state.pointee.out.version = session.pointee.context.version
+        let resp = unsafe resp
+        unsafe resp.pointee.out.version = session.pointee.context.version
         switch facts.command {
         case .multi, .exec, .discard, .watch, .unwatch:
             countCommand(facts)
@@ -322,7 +322,7 @@ extension Shard {
         case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe:
             countCommand(facts)
             unsafe subscription(line, session, facts, words)
-        case .client where unsafe asksForClients(words) && self.state.pointee.shardCount > 1:
+        case .client where unsafe asksForClients(words) && state.pointee.shardCount > 1:
             return unsafe coordinate(line, session, facts, words)
         case .hello, .auth, .select, .quit, .reset, .client, .monitor, .acl, .readonly, .readwrite:
             countCommand(facts)
@@ -336,13 +336,13 @@ extension Shard {
             return unsafe coordinate(line, session, facts, words)
         case .ping where unsafe hasOverdueScript && mayAdminister(session):
             // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
-            unsafe state.pointee.out.error(Self.busyScript)
+            unsafe resp.pointee.out.error(Self.busyScript)
         case .save:
             countCommand(facts)
             unsafe save(line, session)
         case .eval, .evalsha, .evalRO, .evalshaRO, .fcall, .fcallRO:
             countCommand(facts)
-            guard unsafe hasScript(facts, words, into: &state.pointee.out) else { return true }
+            guard unsafe hasScript(facts, words, into: &resp.pointee.out) else { return true }
             if unsafe runDirectly(line, session, facts, words) { return true }
             return unsafe coordinate(line, session, facts, words)
         default:
@@ -351,7 +351,7 @@ extension Shard {
             let mayWait = facts.flags.contains(.blocking)
             switch reach(of: facts, words, context) {
             case .here where !hasLocks && !mayWait && !isLong(facts, words, context):
-                unsafe execute(facts, words, session.pointee.context, into: &state.pointee.out)
+                unsafe execute(facts, words, session.pointee.context, into: &resp.pointee.out)
                 serveWaiting()
                 if words.count > 2 || !facts.flags.contains(.fast) { turn.isClockDue = true }
             case .here: return unsafe send(line, session, facts, words, to: number)
@@ -413,11 +413,11 @@ extension Shard {
             if target < 0 { target = shard }
             if shard != target { return .many }
         }
-        if facts.command == .copy, let table = copyTarget(words, context) {
+        if facts.command == .copy, let table = targetTable(facts, words, context) {
             let shard = unsafe store.shard(of: words[2], in: table)
             if shard != target { return .many }
         }
-        if facts.command == .move, let table = moveTarget(words, context) {
+        if facts.command == .move, let table = targetTable(facts, words, context) {
             let shard = unsafe store.shard(of: words[1], in: table)
             if shard != target { return .many }
         }
@@ -430,33 +430,4 @@ extension Shard {
         "DENIED Needletail is running in protected mode: without AUTH it serves only clients on the same machine, on an address that no other machine can reach. Send AUTH <user> <secret>; create a user with POST /auth/<user>."
     }
 
-    mutating func unknownCommand(_ words: RESPWords, into out: inout RESPWriter) {
-        out.begin(error: "ERR unknown command '")
-        unsafe out.addPrintable(prefix(words[0], 128))
-        out.add("', with args beginning with: ")
-        var count = 0
-        for place in 1..<max(1, words.count) where count < 128 {
-            out.add("'")
-            let word = unsafe prefix(words[place], 128 - count)
-            unsafe out.addPrintable(word)
-            out.add("' ")
-            count += word.count + 3
-        }
-        out.endLine()
-    }
-
-    mutating func wrongArity(_ command: RESPCommand, into out: inout RESPWriter) {
-        out.begin(error: "ERR wrong number of arguments for '")
-        out.add(command.rawValue)
-        out.add("' command")
-        out.endLine()
-    }
-
-    private mutating func prefix(_ word: UnsafeRawBufferPointer, _ count: Int)
-        -> UnsafeRawBufferPointer
-    {
-        // Redis prints the word as a C string, which ends at the first zero byte.
-        let end = unsafe word.firstIndex(of: 0) ?? word.count
-        return unsafe UnsafeRawBufferPointer(rebasing: word[..<min(end, count)])
-    }
 }

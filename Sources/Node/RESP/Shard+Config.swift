@@ -1,7 +1,8 @@
-import Storage
 import Keyspace
 import Machine
 import Options
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -41,11 +42,11 @@ extension Shard {
 
     mutating func config(_ words: RESPWords, into out: inout RESPWriter) {
         let name = unsafe words[1]
-        guard let row = unsafe subcommand(.config, name) else {
-            return unsafe unknownSubcommand(.config, name, into: &out)
+        guard let row = unsafe RESPCommand.config.subcommand(name) else {
+            return unsafe out.unknownSubcommand(.config, name)
         }
         guard row.takes(words.count) else {
-            return unsafe wrongSubcommandArity(.config, name, into: &out)
+            return unsafe out.wrongSubcommandArity(.config, name)
         }
         switch row.name {
         case "get":
@@ -70,13 +71,13 @@ extension Shard {
             resetStatistics()
             out.ok()
         case "rewrite": out.error("ERR The server is running without a config file")
-        default: help(.config, into: &out)
+        default: out.help(.config)
         }
     }
 
     private mutating func setParameters(_ words: RESPWords, into out: inout RESPWriter) {
         guard words.count % 2 == 0 else {
-            return unsafe wrongSubcommandArity(.config, words[1], into: &out)
+            return unsafe out.wrongSubcommandArity(.config, words[1])
         }
         // Validate all parameters before changing any.
         var tuned: [(String, String)] = []

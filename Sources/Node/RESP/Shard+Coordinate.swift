@@ -1,8 +1,9 @@
-import Storage
 import Buffers
 import Journal
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// The coordinator's side of transactions over several shards: lock the keys, check the watched
@@ -26,7 +27,7 @@ extension Shard {
     ) -> Bool {
         if facts.command == .mset || facts.command == .msetnx, words.count % 2 == 0 {
             let resp = unsafe resp
-            unsafe wrongArity(facts.command, into: &resp.pointee.out)
+            unsafe resp.pointee.out.wrongArity(facts.command)
             return true
         }
         if hasOverdueScript {
@@ -37,7 +38,7 @@ extension Shard {
         guard let queue = unsafe makeQueue(session, facts, words) else {
             replyMemory.callForRoom()
             let resp = unsafe resp
-            unsafe resp.pointee.out.error(Self.outOfRoom)
+            unsafe resp.pointee.out.error(RedisError.outOfRoom)
             return true
         }
         return begin(line, .single, queue, watched: [])
@@ -65,17 +66,17 @@ extension Shard {
         _ line: Line, _ kind: RESPTransaction.Kind, _ queue: CommandQueue,
         watched: [WatchedKey]
     ) -> Bool {
-        let state = unsafe resp
+        let resp = unsafe resp
         guard mail.pending.hasFreeForRequest else {
-            guard unsafe state.pointee.mustSend else { return false }
-            unsafe state.pointee.out.error(Self.busy)
+            guard unsafe resp.pointee.mustSend else { return false }
+            unsafe resp.pointee.out.error(Self.busy)
             return true
         }
         var reservedBytes = 0
         if queue.writes {
-            reservedBytes = unsafe TransactionEnd.bytes(others: self.state.pointee.shardCount - 1)
+            reservedBytes = unsafe TransactionEnd.bytes(others: state.pointee.shardCount - 1)
             guard store.reserveLog(reservedBytes) else {
-                unsafe refuseUnlogged(kind, into: &state.pointee.out)
+                unsafe refuseUnlogged(kind, into: &resp.pointee.out)
                 return true
             }
         }
@@ -93,7 +94,7 @@ extension Shard {
                 id: id, kind: kind, ticket: ticket, queue: queue, watched: watched,
                 heldReplies: HeldBytes(countedIn: self.clientMemory)))
         unsafe place.pointee.reservedBytes = reservedBytes
-        unsafe place.pointee.isMuted = unsafe state.pointee.mutes
+        unsafe place.pointee.isMuted = unsafe resp.pointee.mutes
         if let session = unsafe line.resp {
             unsafe place.pointee.asker = unsafe session.pointee.context.asker
         }
@@ -198,10 +199,10 @@ extension Shard {
             }
             left -= 1
             let isTarget = facts.command == .copy && place == 2
-            let table = isTarget ? copyTarget(words, context) : nil
+            let table = isTarget ? targetTable(facts, words, context) : nil
             unsafe claim(words[place], table ?? context.table, transaction)
         }
-        if facts.command == .move, let table = moveTarget(words, context) {
+        if facts.command == .move, let table = targetTable(facts, words, context) {
             unsafe claim(words[1], table, transaction)
         }
         return true
@@ -276,18 +277,18 @@ extension Shard {
     /// Continues the transactions that found no free reply slot or ran out of time. If this turn
     /// has no time for some of them, they go first in the next turn.
     mutating func resumeTransactions() {
-        let state = unsafe resp
-        unsafe state.pointee.continues = false
+        let resp = unsafe resp
+        unsafe resp.pointee.continues = false
         if hasLocks { continueUnlocked() }
-        guard unsafe !state.pointee.stalled.isEmpty else { return }
-        let stalled = unsafe state.pointee.stalled
-        unsafe state.pointee.stalled.removeAll()
+        guard unsafe !resp.pointee.stalled.isEmpty else { return }
+        let stalled = unsafe resp.pointee.stalled
+        unsafe resp.pointee.stalled.removeAll()
         let startNs = Clock.monotonicNs()
         turn.shareStartNs = startNs
         for place in unsafe stalled.indices {
             guard !isTurnOver(since: startNs) else {
-                unsafe state.pointee.stalled.insert(contentsOf: stalled[place...], at: 0)
-                unsafe state.pointee.continues = true
+                unsafe resp.pointee.stalled.insert(contentsOf: stalled[place...], at: 0)
+                unsafe resp.pointee.continues = true
                 break
             }
             let transaction = unsafe stalled[place]
@@ -434,7 +435,7 @@ extension Shard {
             let queue = unsafe transaction.pointee.queue
             var isDone = true
             if let refusal = unsafe lateRefusal(transaction, entry.facts) {
-                unsafe transaction.pointee.replies[number] = Array("-\(refusal)\r\n".utf8)
+                unsafe transaction.pointee.replies[number] = RESPText.error(refusal)
             } else {
                 isDone = queue.withWords(number) { unsafe sendOne(transaction, number, entry, $0) }
             }
@@ -562,33 +563,33 @@ extension Shard {
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
         _ entry: CommandQueue.Entry, _ words: RESPWords
     ) {
-        let state = unsafe resp
-        let start = unsafe state.pointee.out.count
-        unsafe state.pointee.out.version = entry.context.version
+        let resp = unsafe resp
+        let start = unsafe resp.pointee.out.count
+        unsafe resp.pointee.out.version = entry.context.version
         switch entry.facts.command {
-        case .unwatch: unsafe state.pointee.out.ok()
+        case .unwatch: unsafe resp.pointee.out.ok()
         case .select, .client, .hello, .acl:
             if let index = unsafe connection(of: transaction.pointee.ticket),
                 let session = unsafe transport.line(index).resp
             {
                 unsafe sessionCommand(transport.line(index), session, entry.facts, words)
             } else {
-                unsafe state.pointee.out.ok()
+                unsafe resp.pointee.out.ok()
             }
         default:
-            unsafe state.pointee.isInTransaction = unsafe transaction.pointee.kind == .exec
-            unsafe execute(entry.facts, words, entry.context, into: &state.pointee.out)
-            unsafe state.pointee.isInTransaction = false
+            scratch.isInTransaction = unsafe transaction.pointee.kind == .exec
+            unsafe execute(entry.facts, words, entry.context, into: &resp.pointee.out)
+            scratch.isInTransaction = false
         }
-        let reply = unsafe UnsafeRawBufferPointer(rebasing: state.pointee.out.written[start...])
-        let parts = unsafe Self.parts(state.pointee.out, from: start)
+        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
+        let parts = unsafe Self.parts(resp.pointee.out, from: start)
         if parts.isEmpty {
             unsafe transaction.pointee.replies[number] = unsafe keep(
                 reply, of: transaction, isNeeded: false)
         } else {
             unsafe transaction.pointee.longReplies[number] = LongText(Array(reply), parts)
         }
-        unsafe state.pointee.out.rewind(to: start)
+        unsafe resp.pointee.out.rewind(to: start)
     }
 
     /// The connection that a pending reply is for, if it still exists.
@@ -607,7 +608,7 @@ extension Shard {
     ) -> Bool {
         let watched = unsafe transaction.pointee.watched
         let stamps = unsafe transaction.pointee.parts.map { part in
-            unsafe part.reply.withUnsafeBytes { unsafe ReplyText.bulkNumber($0) }
+            RESPText.bulkNumber(part.reply)
         }
         let refusal = unsafe firstError(transaction)
         unsafe transaction.pointee.parts = []
@@ -626,7 +627,7 @@ extension Shard {
                     unsafe session.pointee.watched.append(one)
                 }
             }
-            unsafe transaction.pointee.replies[0] = Array("+OK\r\n".utf8)
+            unsafe transaction.pointee.replies[0] = RESPText.ok
             unsafe transaction.pointee.next = 1
             return true
         }
@@ -640,15 +641,15 @@ extension Shard {
     /// Ends a transaction without executing it, because a watched key has changed.
     private mutating func abort(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
         let version = unsafe transaction.pointee.queue.entries.first?.context.version ?? 2
-        unsafe end(transaction, Array((version == 3 ? "_\r\n" : "*-1\r\n").utf8))
+        unsafe end(transaction, RESPText.nullArray(version: version))
     }
 
     // MARK: Ending
 
     private mutating func finish(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
         if unsafe transaction.pointee.isAbandoned {
-            let refusal = "-ERR the client has stopped sending, and others wait for the keys\r\n"
-            return unsafe end(transaction, Array(refusal.utf8))
+            let refusal = "ERR the client has stopped sending, and others wait for the keys"
+            return unsafe end(transaction, RESPText.error(refusal))
         }
         let isAlone = unsafe transaction.pointee.kind != .exec
         let reply = unsafe isAlone ? transaction.pointee.replies.first : nil
@@ -694,28 +695,6 @@ extension Shard {
                     shard.append(line, &replies)
                 }
             if !isSent { shard.close(line) }
-        }
-    }
-}
-
-/// A command that the node has made itself, not a client.
-struct PackedCommand {
-    private var block: [UInt64]
-
-    init(_ words: [[UInt8]]) {
-        var bytes: [UInt8] = []
-        var ranges: [ByteRange] = []
-        for word in words {
-            ranges.append(
-                ByteRange(start: UInt32(bytes.count), count: UInt32(word.count)))
-            bytes += word
-        }
-        block = RESPWords.packed(ranges, bytes)
-    }
-
-    func withWords(_ body: (RESPWords) -> Void) {
-        unsafe block.withUnsafeBytes { room in
-            body(unsafe RESPWords(packed: room.baseAddress.unsafelyUnwrapped))
         }
     }
 }

@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import RedisCommands
 import Wire
 
 /// The progress of a command with thousands of keys, which a transaction executes part by part.
@@ -43,7 +44,7 @@ extension Shard {
             ?? Division(word: 1, checks: entry.facts.flags.contains(.write))
         unsafe transaction.pointee.division = nil
         if entry.facts.command == .mget, division.values.isEmpty {
-            division.values = Array("*\(words.count - 1)\r\n".utf8)
+            division.values = RESPText.array(words.count - 1)
         }
         let part = words.part(
             division.word..<min(words.count, division.word + Self.partWords))
@@ -91,7 +92,7 @@ extension Division {
             let head = reply.firstIndex(of: 0x0A) ?? reply.count - 1
             values += reply[(head + 1)...]
         case .mset, .msetnx: break
-        default: sum += unsafe reply.withUnsafeBytes { unsafe ReplyText.number($0) } ?? 0
+        default: sum += RESPText.number(reply) ?? 0
         }
         return nil
     }
@@ -100,9 +101,9 @@ extension Division {
     fileprivate func reply(_ facts: CommandFacts) -> [UInt8] {
         switch facts.command {
         case .mget: values
-        case .mset: Array("+OK\r\n".utf8)
-        case .msetnx: Array(":1\r\n".utf8)
-        default: Array(":\(sum)\r\n".utf8)
+        case .mset: RESPText.ok
+        case .msetnx: RESPText.integer(1)
+        default: RESPText.integer(sum)
         }
     }
 }

@@ -212,9 +212,9 @@ extension Shard {
     /// Computes the rate of commands when a new second begins. `seconds` have passed since the last
     /// second in which this shard was awake.
     mutating func rateCommands(overS seconds: Int64, atS second: Int64) {
-        let state = unsafe resp
-        let count = unsafe figures.tally.commands &- state.pointee.ratedCommands
-        unsafe state.pointee.ratedCommands = figures.tally.commands
+        let resp = unsafe resp
+        let count = unsafe figures.tally.commands &- resp.pointee.ratedCommands
+        unsafe resp.pointee.ratedCommands = figures.tally.commands
         figures.tally.commandsPerSecond = count / UInt64(max(1, seconds))
         figures.tally.ratedS = UInt64(max(0, second))
     }

@@ -1,6 +1,7 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 

@@ -1,7 +1,8 @@
-import Storage
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// A reply that is too long for a message between shards.
@@ -28,81 +29,19 @@ struct TransactionReplies {
     let held: HeldBytes
 }
 
-/// Long RESP replies: values are sent by reference, and the writer counts all other text. If
-/// client memory is full, only the current command fails, with `-OOM`.
+/// Counts long RESP replies as client memory, and drops those that have no room.
 extension Shard {
-    static var outOfRoom: StaticString {
-        "OOM the node's memory for its clients is full: read the pending replies, or try again"
-    }
     private static var replyDropped: StaticString {
         "OOM the command was carried out, but the node's memory for its clients has no room for the reply"
     }
     private static var replyTooLong: StaticString {
         "ERR the reply would be longer than 64 MiB and than twice --max-value: ask for it in parts"
     }
-    /// How many values the collected replies may refer to. Further values are copied.
-    private static var insertsMax: Int { 1024 }
-
-    /// Writes a long value as the reply. False: client memory is full, and the error has been
-    /// written.
-    mutating func longValue(
-        _ record: Record, _ context: RESPContext, into out: inout RESPWriter
-    ) -> Bool {
-        guard out.inserts.count < Self.insertsMax else {
-            guard clientMemory.hasRoom(record.valueCount) else {
-                out.error(Self.outOfRoom)
-                return false
-            }
-            unsafe out.bulk(text(record))
-            return true
-        }
-        let name = unsafe SharedTexts.Name(
-            form: .bulk, table: context.table,
-            hash: store.keyspace.hashing.hash(context.table, record.key),
-            stamp: record.stamp.rawValue)
-        var value = replyMemory.texts.find(name)
-        if value == nil {
-            let text = unsafe text(record)
-            value = replyMemory.sharedText(name, count: text.count + 2) { writer in
-                unsafe writer.write(text)
-                writer.writeLineEnd()
-            }
-        }
-        guard let value else {
-            out.error(Self.outOfRoom)
-            return false
-        }
-        out.beginBulk(value.count - 2)
-        out.insert(value, 0..<value.count)
-        return true
-    }
-
-    /// Writes list elements to a reply whose head is written. They are copied in their stored form,
-    /// and become text as the client reads them. False: client memory is full, and the reply is an
-    /// error.
-    mutating func longRange(
-        _ list: ListForm, _ places: Range<Int>, into out: inout RESPWriter, from start: Int
-    ) -> Bool {
-        replyMemory.dropUnusedTexts(for: places.count)
-        let elements = SharedBytes.make(places.count, .elements, countedIn: clientMemory) {
-            unsafe list.copy(
-                places,
-                to: UnsafeMutableRawBufferPointer(
-                    start: $0.reserve(places.count), count: places.count))
-        }
-        guard let elements else {
-            replyMemory.callForRoom()
-            out.replace(from: start, withError: Self.outOfRoom)
-            return false
-        }
-        out.insert(elements, 0..<elements.count)
-        return true
-    }
 
     /// Appends the reply to EXEC, piece by piece. Each command's reply is freed on the way, so that
     /// the node never holds two copies of all replies.
     mutating func append(_ line: Line, _ replies: inout TransactionReplies) -> Bool {
-        var piece = LongText(Array("*\(replies.short.count)\r\n".utf8))
+        var piece = LongText(RESPText.array(replies.short.count))
         for number in replies.short.indices {
             if let long = replies.long[number] {
                 piece.append(long)
@@ -156,29 +95,6 @@ extension Shard {
         return true
     }
 
-    /// Checks client memory before a command takes several members out of the store, or copies them
-    /// outside its reply. One value of `--max-value` is always allowed. False: the reply that began at `start` is now an error.
-    mutating func ensureRoomToCopy(_ bytes: Int, into out: inout RESPWriter, from start: Int)
-        -> Bool
-    {
-        guard bytes > store.limits.valueBytesMax + ReplyMemory.copiedBytesMax else { return true }
-        replyMemory.dropUnusedTexts(for: bytes)
-        if clientMemory.hasRoom(bytes) { return true }
-        replyMemory.callForRoom()
-        out.replace(from: start, withError: Self.outOfRoom)
-        return false
-    }
-
-    /// The same check for the names of the members in `ranks`.
-    mutating func ensureRoomToCopy(
-        _ ranks: Range<Int>, of members: Members, into out: inout RESPWriter
-    ) -> Bool {
-        guard ranks.count > 1, members.bytes > store.limits.valueBytesMax else { return true }
-        var bytes = 0
-        members.each(ranks) { bytes += unsafe $0.name.count }
-        return ensureRoomToCopy(bytes, into: &out, from: out.count)
-    }
-
     /// Lets the writer refuse the reply of a command that runs in one step, until `countMax` is
     /// 0 again. A full writer then needs `settleReply`.
     @inline(__always)
@@ -198,7 +114,8 @@ extension Shard {
         out.dropReply(from: start)
         let mayHaveWritten = facts.flags.contains(.write) || facts.command.mayWriteByScript
         out.error(
-            mayHaveWritten ? Self.replyDropped : isTooLong ? Self.replyTooLong : Self.outOfRoom)
+            mayHaveWritten
+                ? Self.replyDropped : isTooLong ? Self.replyTooLong : RedisError.outOfRoom)
     }
 
     /// The values that the output refers to, from position `start` on.

@@ -1,7 +1,8 @@
-import Storage
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// MULTI, EXEC, DISCARD, WATCH and UNWATCH on a connection.
@@ -10,26 +11,26 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
-        let state = unsafe resp
+        let resp = unsafe resp
         switch facts.command {
         case .multi:
             if unsafe session.pointee.queue != nil {
-                unsafe state.pointee.out.error("ERR MULTI calls can not be nested")
+                unsafe resp.pointee.out.error("ERR MULTI calls can not be nested")
                 return true
             }
             unsafe session.pointee.queue = CommandQueue(heldBy: heldForTransaction(line))
-            unsafe state.pointee.out.ok()
+            unsafe resp.pointee.out.ok()
         case .discard:
             guard unsafe session.pointee.queue != nil else {
-                unsafe state.pointee.out.error("ERR DISCARD without MULTI")
+                unsafe resp.pointee.out.error("ERR DISCARD without MULTI")
                 return true
             }
             unsafe session.pointee.queue = nil
             unsafe session.pointee.unwatch()
-            unsafe state.pointee.out.ok()
+            unsafe resp.pointee.out.ok()
         case .unwatch:
             unsafe session.pointee.unwatch()
-            unsafe state.pointee.out.ok()
+            unsafe resp.pointee.out.ok()
         case .watch: return unsafe watch(line, session, words)
         default: return unsafe exec(line, session)
         }
@@ -40,25 +41,25 @@ extension Shard {
     mutating func queue(
         _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
-        let state = unsafe resp
+        let resp = unsafe resp
         switch facts.command {
         case .multi, .exec, .discard, .watch, .quit, .reset: return false
         case .auth, .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe,
             .sunsubscribe, .save, .monitor:
             unsafe session.pointee.queue?.isBroken = true
-            unsafe state.pointee.out.error("ERR Command not allowed inside a transaction")
+            unsafe resp.pointee.out.error("ERR Command not allowed inside a transaction")
             return true
         case .hello:
             for place in 2..<max(2, words.count) where unsafe words[place].isOption("auth") {
                 unsafe session.pointee.queue?.isBroken = true
-                unsafe state.pointee.out.error("ERR Command not allowed inside a transaction")
+                unsafe resp.pointee.out.error("ERR Command not allowed inside a transaction")
                 return true
             }
         case .select where unsafe RESPDatabases.isName(words[1]):
             unsafe session.pointee.queue?.selectsByName += 1
             if unsafe session.pointee.queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
                 unsafe session.pointee.queue?.isBroken = true
-                unsafe state.pointee.out.error(
+                unsafe resp.pointee.out.error(
                     "ERR a transaction selects at most 1024 tables by name")
                 return true
             }
@@ -69,7 +70,7 @@ extension Shard {
             unsafe session.pointee.queue?.entries.count == Weighing.commandsMax
         {
             unsafe session.pointee.queue?.isBroken = true
-            unsafe state.pointee.out.error("ERR a transaction has at most 250000 commands")
+            unsafe resp.pointee.out.error("ERR a transaction has at most 250000 commands")
             return true
         }
         replyMemory.dropUnusedTexts(for: 2 * words.packedBytes)
@@ -86,7 +87,7 @@ extension Shard {
             refuseToHold(unsafe session.pointee.queue?.held)
             return true
         }
-        unsafe state.pointee.out.simple("QUEUED")
+        unsafe resp.pointee.out.simple("QUEUED")
         return true
     }
 
@@ -101,7 +102,7 @@ extension Shard {
                 "OOM The open transactions of this user hold their share of --client-memory")
         }
         replyMemory.callForRoom()
-        unsafe resp.pointee.out.error(Self.outOfRoom)
+        unsafe resp.pointee.out.error(RedisError.outOfRoom)
     }
 
     // MARK: WATCH
@@ -109,9 +110,9 @@ extension Shard {
     private mutating func watch(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
-        let state = unsafe resp
+        let resp = unsafe resp
         if unsafe session.pointee.queue != nil {
-            unsafe state.pointee.out.error("ERR WATCH inside MULTI is not allowed")
+            unsafe resp.pointee.out.error("ERR WATCH inside MULTI is not allowed")
             return true
         }
         let context = unsafe session.pointee.context
@@ -124,7 +125,7 @@ extension Shard {
             if unsafe store.shard(of: words[place], in: context.table) != number { isLocal = false }
         }
         guard isLocal else {
-            let facts = unsafe state.pointee.lookup.find(words[0])
+            let facts = unsafe resp.pointee.lookup.find(words[0])
             guard let facts else { return true }
             var queue = CommandQueue()
             queue.append(facts, context, words)
@@ -134,14 +135,14 @@ extension Shard {
         for place in 1..<words.count {
             let key = unsafe words[place]
             guard key.count <= Key.bytesMax else { continue }
-            guard let stamp = unsafe stamp(key, context.table, for: context.asker) else {
-                unsafe state.pointee.out.error(Self.noPermission)
+            guard let stamp = unsafe store.stamp(key, context.table, for: context.asker) else {
+                unsafe resp.pointee.out.error(RedisError.noPermission)
                 return true
             }
             unsafe watched.append(WatchedKey(table: context.table, key: Array(key), stamp: stamp))
         }
         unsafe session.pointee.watched += watched
-        unsafe state.pointee.out.ok()
+        unsafe resp.pointee.out.ok()
         return true
     }
 
@@ -161,39 +162,14 @@ extension Shard {
         return held.grow(by: bytes)
     }
 
-    /// The number that WATCH compares. It is different after every change of the key, even after
-    /// the key was created and deleted again. 0: the key does not exist. nil: the client may not
-    /// read it.
-    mutating func stamp(
-        _ key: UnsafeRawBufferPointer, _ table: TableNumber, for asker: Asker
-    ) -> UInt64? {
-        let access = store.reading(table, asker)
-        guard unsafe access.admits(key) else { return nil }
-        guard
-            let trace = unsafe store.keyspace.trace(
-                of: Key(table, key, store.keyspace.hashing), at: turn.wallMs)
-        else { return 0 }
-        if unsafe access.covers(key, of: trace.owner) { return trace.number }
-        // For a client that could not read a deleted record, the record never existed.
-        return trace.isThere ? nil : 0
-    }
-
-    /// Whether the target of a write exists. A key that the client may not write counts as absent,
-    /// so that the write is refused alike in both cases.
-    mutating func isThere(_ key: UnsafeRawBufferPointer, _ context: RESPContext) -> Bool {
-        guard unsafe store.writing(context.table, context.asker).admits(key) else { return false }
-        let key = unsafe Key(context.table, key, store.keyspace.hashing)
-        return store.keyspace.get(key, at: turn.wallMs) != nil
-    }
-
     // MARK: EXEC
 
     private mutating func exec(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
     ) -> Bool {
-        let state = unsafe resp
+        let resp = unsafe resp
         guard var queue = unsafe session.pointee.queue else {
-            unsafe state.pointee.out.error("ERR EXEC without MULTI")
+            unsafe resp.pointee.out.error("ERR EXEC without MULTI")
             return true
         }
         let watched = unsafe session.pointee.watched
@@ -201,7 +177,7 @@ extension Shard {
         unsafe session.pointee.queue = nil
         unsafe session.pointee.unwatch()
         if queue.isBroken {
-            unsafe state.pointee.out.error(
+            unsafe resp.pointee.out.error(
                 "EXECABORT Transaction discarded because of previous errors.")
             return true
         }
@@ -210,7 +186,7 @@ extension Shard {
         // commands.
         var isLocal =
             !queue.runsScripts && !isLong(queue) && (!hasLocks || isFree(queue, watched))
-        if isLocal, unsafe self.state.pointee.shardCount > 1 {
+        if isLocal, unsafe state.pointee.shardCount > 1 {
             for number in queue.entries.indices {
                 let entry = queue.entries[number]
                 let isHere = queue.withWords(number) { words in
@@ -230,18 +206,18 @@ extension Shard {
         }
         for one in watched {
             let stamp = unsafe one.key.withUnsafeBytes {
-                unsafe self.stamp($0, one.table, for: session.pointee.context.asker)
+                unsafe store.stamp($0, one.table, for: session.pointee.context.asker)
             }
             if stamp != one.stamp {
-                unsafe state.pointee.out.version = session.pointee.context.version
-                unsafe state.pointee.out.nullArray()
+                unsafe resp.pointee.out.version = session.pointee.context.version
+                unsafe resp.pointee.out.nullArray()
                 return true
             }
         }
-        unsafe state.pointee.out.version = session.pointee.context.version
-        unsafe state.pointee.out.array(queue.entries.count)
-        unsafe state.pointee.isInTransaction = true
-        defer { unsafe state.pointee.isInTransaction = false }
+        unsafe resp.pointee.out.version = session.pointee.context.version
+        unsafe resp.pointee.out.array(queue.entries.count)
+        scratch.isInTransaction = true
+        defer { scratch.isInTransaction = false }
         let writes = queue.writes
         if writes { store.beginAtomicWrites() }
         for number in queue.entries.indices {
@@ -250,16 +226,16 @@ extension Shard {
                 switch facts.command {
                 case .select, .client, .hello, .acl:
                     unsafe sessionCommand(line, session, facts, words)
-                case .unwatch: unsafe state.pointee.out.ok()
+                case .unwatch: unsafe resp.pointee.out.ok()
                 default:
-                    unsafe state.pointee.out.version = session.pointee.context.version
+                    unsafe resp.pointee.out.version = session.pointee.context.version
                     unsafe execute(
-                        facts, words, session.pointee.context, into: &state.pointee.out)
+                        facts, words, session.pointee.context, into: &resp.pointee.out)
                 }
             }
         }
         if writes { store.endAtomicWrites() }
-        unsafe state.pointee.isInTransaction = false
+        scratch.isInTransaction = false
         serveWaiting()
         return true
     }

@@ -1,6 +1,7 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// Commands that several shards execute together: the steps, each shard's part in them, and how the
@@ -14,9 +15,8 @@ extension Shard {
     ) -> Bool {
         let step = unsafe transaction.pointee.step
         if facts.command == .mset || facts.command == .msetnx, words.count % 2 == 0 {
-            let error =
-                "-ERR wrong number of arguments for '\(facts.command.rawValue)' command\r\n"
-            return unsafe answered(transaction, number, Array(error.utf8))
+            let error = "ERR wrong number of arguments for '\(facts.command.rawValue)' command"
+            return unsafe answered(transaction, number, RESPText.error(error))
         }
         switch facts.acrossShards {
         case .split:
@@ -38,7 +38,7 @@ extension Shard {
                 return unsafe sendSplit(transaction, facts, context, words)
             }
             if context.step == .allow {
-                let answer = unsafe firstRefusal(transaction) ?? Array("+OK\r\n".utf8)
+                let answer = unsafe firstRefusal(transaction) ?? RESPText.ok
                 return unsafe answered(transaction, number, answer)
             }
             return unsafe answered(transaction, number, joined(transaction, facts, context, words))
@@ -57,13 +57,13 @@ extension Shard {
         switch facts.command {
         case .scan: return unsafe sendFirstScan(transaction, number, facts, context, words)
         case .info: return unsafe sendInfo(transaction, number, facts, context, words)
-        case .client: return unsafe sendClients(transaction, number, facts, context, words)
+        case .client: return unsafe sendClients(transaction, number, context, words)
         case .randomkey: return unsafe sendRandomKey(transaction, number, facts, context)
         case .smove: return unsafe sendMember(transaction, number, context, words)
         case .sort, .sortRO: return unsafe sendSorting(transaction, number, facts, context, words)
         default:
             return unsafe answered(
-                transaction, number, Array("-ERR the keys are on different shards\r\n".utf8))
+                transaction, number, RESPText.error("ERR the keys are on different shards"))
         }
     }
 
@@ -117,8 +117,8 @@ extension Shard {
         let shard = unsafe transaction.pointee.parts[part].shard
         unsafe transaction.pointee.parts[part].reply = []
         guard mail.pending.hasFree else {
-            unsafe transaction.pointee.parts[part].reply = Array(
-                "-ERR the server has too much to do\r\n".utf8)
+            unsafe transaction.pointee.parts[part].reply = RESPText.error(
+                "ERR the server has too much to do")
             return
         }
         let slot = UInt32(RESPTransaction.partSlot + part)
@@ -155,31 +155,31 @@ extension Shard {
         case .mget:
             var values = Array(repeating: [UInt8](), count: words.count)
             for part in parts {
-                let elements = unsafe part.reply.withUnsafeBytes { unsafe ReplyText.elements($0) }
+                let elements = RESPText.elements(part.reply)
                 for (place, element) in zip(part.words.dropFirst(), elements) {
                     values[place] = element
                 }
             }
-            return Array("*\(words.count - 1)\r\n".utf8) + values.joined()
+            return RESPText.array(words.count - 1) + values.joined()
         case .debug where unsafe words[1].isOption("digest"):
             let digests = parts.map {
                 String(decoding: $0.reply.dropFirst().dropLast(2), as: UTF8.self)
             }
-            return Array("+\(ValueDigest(sumOf: digests)?.text ?? "")\r\n".utf8)
-        case .mset, .flushdb, .flushall, .debug: return Array("+OK\r\n".utf8)
-        case .msetnx: return Array(":1\r\n".utf8)
+            return RESPText.simple(ValueDigest(sumOf: digests)?.text ?? "")
+        case .mset, .flushdb, .flushall, .debug: return RESPText.ok
+        case .msetnx: return RESPText.integer(1)
         case .keys:
             let lists = parts.map { part in
-                unsafe part.reply.withUnsafeBytes { unsafe ReplyText.elements($0) }
+                RESPText.elements(part.reply)
             }
             let count = lists.reduce(0) { $0 + $1.count }
-            return Array("*\(count)\r\n".utf8) + lists.joined().joined()
+            return RESPText.array(count) + lists.joined().joined()
         case .pubsub: return joinedChannels(parts, words)
         default:
             let sum = parts.reduce(Int64(0)) { sum, part in
-                sum + (unsafe part.reply.withUnsafeBytes { unsafe ReplyText.number($0) } ?? 0)
+                sum + (RESPText.number(part.reply) ?? 0)
             }
-            return Array(":\(sum)\r\n".utf8)
+            return RESPText.integer(sum)
         }
     }
 
@@ -204,14 +204,14 @@ extension Shard {
         var keys: [[UInt8]] = []
         for part in unsafe transaction.pointee.parts {
             // The elements are the cursor, the head of the key array, and the keys.
-            let elements = unsafe part.reply.withUnsafeBytes { unsafe ReplyText.elements($0) }
+            let elements = RESPText.elements(part.reply)
             cursor = elements.first ?? []
             keys += elements.dropFirst(2)
-            let next = unsafe cursor.withUnsafeBytes { unsafe ReplyText.bulkNumber($0) }
+            let next = RESPText.bulkNumber(cursor)
             guard next == ScanCursor(shard: part.shard + 1).text, keys.count < Self.joinedKeysMax
             else { break }
         }
-        let head = Array("*2\r\n".utf8) + cursor + Array("*\(keys.count)\r\n".utf8)
+        let head = RESPText.array(2) + cursor + RESPText.array(keys.count)
         return unsafe answered(transaction, number, head + keys.joined())
     }
 
@@ -228,7 +228,7 @@ extension Shard {
             return unsafe sendSplit(transaction, facts, stepContext, words)
         }
         let texts = unsafe transaction.pointee.parts.map { part in
-            unsafe part.reply.withUnsafeBytes { unsafe ReplyText.bulk($0) } ?? []
+            RESPText.bulk(part.reply) ?? []
         }
         let reply = written(context.version) { shard, out in
             shard.info(words, DatabaseFigures.sum(texts), into: &out)
@@ -251,52 +251,44 @@ extension Shard {
     mutating func written(
         _ version: UInt8, _ write: (inout Shard, inout RESPWriter) -> Void
     ) -> [UInt8] {
-        let state = unsafe resp
-        let start = unsafe state.pointee.out.count
-        unsafe state.pointee.out.version = version
-        unsafe write(&self, &state.pointee.out)
+        let resp = unsafe resp
+        let start = unsafe resp.pointee.out.count
+        unsafe resp.pointee.out.version = version
+        unsafe write(&self, &resp.pointee.out)
         let bytes = unsafe Array(
-            UnsafeRawBufferPointer(rebasing: state.pointee.out.written[start...]))
-        unsafe state.pointee.out.rewind(to: start)
+            UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...]))
+        unsafe resp.pointee.out.rewind(to: start)
         return bytes
     }
 
     // MARK: CLIENT LIST and KILL
 
     private mutating func sendClients(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
-        _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int, _ context: RESPContext,
+        _ words: RESPWords
     ) -> Bool {
+        if unsafe transaction.pointee.step > 0 {
+            return unsafe answered(transaction, number, transaction.pointee.parts[0].reply)
+        }
         var filter: ClientFilter?
-        let refusal = written(context.version) { shard, out in
-            filter = shard.clientFilter(words, words.count, into: &out)
+        let refusal = written(context.version) { _, out in
+            filter = ClientFilter.read(words, into: &out)
         }
         guard let filter else { return unsafe answered(transaction, number, refusal) }
-        if unsafe transaction.pointee.step == 0 {
-            unsafe addressEveryShard(transaction, words: [])
-            var stepContext = context
-            stepContext.step = .clients
-            let asker = unsafe clientNumber(transaction)
-            let all = (0..<words.count).map { unsafe Array(words[$0]) } + [Array("\(asker)".utf8)]
-            for part in unsafe transaction.pointee.parts.indices {
-                unsafe sendPart(transaction, part, facts, stepContext, all)
+        unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: self.number, words: [])]
+        unsafe transaction.pointee.step = 1
+        unsafe transaction.pointee.pending += 1
+        let asker = unsafe clientNumber(transaction)
+        askAllShards {
+            $0.clients(filter, asker: asker)
+        } then: { shard, answers in
+            let reply = shard.written(context.version) { filter.reply(to: answers, into: &$1) }
+            let kept = unsafe reply.withUnsafeBytes {
+                unsafe shard.keep($0, of: transaction, isNeeded: filter.kills)
             }
-            return false
+            unsafe shard.transactionReplied(transaction, RESPTransaction.partSlot, kept)
         }
-        let parts = unsafe transaction.pointee.parts
-        let reply = written(context.version) { _, out in
-            if filter.kills {
-                let killed = parts.reduce(Int64(0)) { sum, part in
-                    sum + (unsafe part.reply.withUnsafeBytes { unsafe ReplyText.number($0) } ?? 0)
-                }
-                return filter.reply(killed: Int(killed), into: &out)
-            }
-            let texts = parts.map { part in
-                unsafe part.reply.withUnsafeBytes { unsafe ReplyText.bulk($0) } ?? []
-            }
-            out.verbatim("txt", String(decoding: texts.joined(), as: UTF8.self))
-        }
-        return unsafe answered(transaction, number, reply)
+        return false
     }
 
     /// The client's id; 0 if the client is gone.
@@ -316,7 +308,7 @@ extension Shard {
         _ facts: CommandFacts, _ context: RESPContext
     ) -> Bool {
         guard let sizes = unsafe Self.facts(.dbsize, resp) else { return true }
-        let null = Array((context.version == 3 ? "_\r\n" : "$-1\r\n").utf8)
+        let null = RESPText.null(version: context.version)
         switch unsafe transaction.pointee.step {
         case 0:
             unsafe addressEveryShard(transaction, words: [])
@@ -329,7 +321,7 @@ extension Shard {
                 return unsafe answered(transaction, number, refusal)
             }
             let counts = unsafe transaction.pointee.parts.map { part in
-                unsafe part.reply.withUnsafeBytes { unsafe ReplyText.number($0) } ?? 0
+                RESPText.number(part.reply) ?? 0
             }
             let total = counts.reduce(0, +)
             guard total > 0 else { return unsafe answered(transaction, number, null) }
@@ -371,21 +363,11 @@ extension Shard {
         let target = unsafe isMove ? source : Array(words[2])
         // RENAME and MOVE delete the source key.
         let isRename = facts.command != .copy
-        var copying = CopyOptions(
-            replaces: facts.command == .rename, table: context.table)
-        if isMove {
-            var table: RESPContext?
-            let refusal = written(context.version) { shard, out in
-                table = shard.moveTarget(words, context, into: &out)
-            }
-            guard let table else { return unsafe answered(transaction, number, refusal) }
-            copying.table = table.table
-        } else if !isRename {
-            switch copyOptions(words, context) {
-            case .refused(let error): return unsafe answered(transaction, number, error)
-            case .options(let options): copying = options
-            }
+        var options: CopyOptions?
+        let refusal = written(context.version) { shard, out in
+            options = shard.withCall(facts, words, context, into: &out) { $0.copyOptions() }
         }
+        guard let copying = options else { return unsafe answered(transaction, number, refusal) }
         switch unsafe transaction.pointee.step {
         case 0:
             let shard = unsafe store.shard(of: words[1], in: context.table)
@@ -401,9 +383,10 @@ extension Shard {
             if reply.first == UInt8(ascii: "-") {
                 return unsafe answered(transaction, number, reply)
             }
-            guard let block = unsafe reply.withUnsafeBytes({ unsafe ReplyText.bulk($0) }) else {
-                let missing = isRename && !isMove ? "-ERR no such key\r\n" : ":0\r\n"
-                return unsafe answered(transaction, number, Array(missing.utf8))
+            guard let block = RESPText.bulk(reply) else {
+                let missing =
+                    isRename && !isMove ? RESPText.error("ERR no such key") : RESPText.integer(0)
+                return unsafe answered(transaction, number, missing)
             }
             let shard = unsafe target.withUnsafeBytes {
                 unsafe self.store.shard(of: $0, in: copying.table)
@@ -419,7 +402,7 @@ extension Shard {
             return false
         case 2:
             let reply = unsafe transaction.pointee.parts[0].reply
-            guard isRename, reply == Array(":1\r\n".utf8) else {
+            guard isRename, reply == RESPText.integer(1) else {
                 return unsafe answered(transaction, number, reply)
             }
             guard let del = unsafe Self.facts(.del, resp) else { return true }
@@ -432,44 +415,9 @@ extension Shard {
             if let refusal = unsafe firstError(transaction) {
                 return unsafe answered(transaction, number, refusal)
             }
-            let done = facts.command == .rename ? "+OK\r\n" : ":1\r\n"
-            return unsafe answered(transaction, number, Array(done.utf8))
+            let done = facts.command == .rename ? RESPText.ok : RESPText.integer(1)
+            return unsafe answered(transaction, number, done)
         }
-    }
-
-    struct CopyOptions {
-        var replaces: Bool
-        var table: TableNumber
-    }
-
-    enum CopyAsked {
-        case options(CopyOptions)
-        case refused([UInt8])
-    }
-
-    private mutating func copyOptions(_ words: RESPWords, _ context: RESPContext) -> CopyAsked {
-        var options = CopyOptions(
-            replaces: false, table: context.table)
-        var place = 3
-        while place < words.count {
-            if unsafe words[place].isOption("replace") {
-                options.replaces = true
-            } else if unsafe words[place].isOption("db"), place + 1 < words.count {
-                guard let number = unsafe RESPNumber.integer(words[place + 1]) else {
-                    return .refused(
-                        Array("-ERR value is not an integer or out of range\r\n".utf8))
-                }
-                guard let table = store.databaseTable(number, beside: context.table) else {
-                    return .refused(Array("-ERR DB index is out of range\r\n".utf8))
-                }
-                options.table = table
-                place += 1
-            } else {
-                return .refused(Array("-ERR syntax error\r\n".utf8))
-            }
-            place += 1
-        }
-        return .options(options)
     }
 
     // MARK: LMOVE
@@ -478,21 +426,12 @@ extension Shard {
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
-        var fromFront = false
-        var toFront = true
-        if facts.command == .lmove || facts.command == .blmove {
-            guard let from = unsafe listEnd(words[3]), let to = unsafe listEnd(words[4]) else {
-                return unsafe answered(transaction, number, Array("-ERR syntax error\r\n".utf8))
-            }
-            fromFront = from
-            toFront = to
+        var move: (fromFront: Bool, toFront: Bool, waitsMs: UInt64?)?
+        let refusal = written(context.version) { shard, out in
+            move = shard.withCall(facts, words, context, into: &out) { $0.elementMove() }
         }
-        if facts.flags.contains(.blocking) {
-            var isTimeout = false
-            let refusal = written(context.version) { shard, out in
-                isTimeout = unsafe shard.timeoutMs(words[words.count - 1], into: &out) != nil
-            }
-            guard isTimeout else { return unsafe answered(transaction, number, refusal) }
+        guard let (fromFront, toFront, _) = move else {
+            return unsafe answered(transaction, number, refusal)
         }
         let source = unsafe Array(words[1])
         let target = unsafe Array(words[2])
@@ -500,12 +439,12 @@ extension Shard {
             store.shard(of: words[1], in: context.table),
             store.shard(of: words[2], in: context.table),
         ]
-        let state = unsafe resp
-        guard let index = unsafe Self.facts(.lindex, state),
-            let length = unsafe Self.facts(.llen, state),
-            let push = unsafe Self.facts(toFront ? .lpush : .rpush, state),
-            let pop = unsafe Self.facts(fromFront ? .lpop : .rpop, state),
-            let undo = unsafe Self.facts(toFront ? .lpop : .rpop, state)
+        let resp = unsafe resp
+        guard let index = unsafe Self.facts(.lindex, resp),
+            let length = unsafe Self.facts(.llen, resp),
+            let push = unsafe Self.facts(toFront ? .lpush : .rpush, resp),
+            let pop = unsafe Self.facts(fromFront ? .lpop : .rpop, resp),
+            let undo = unsafe Self.facts(toFront ? .lpop : .rpop, resp)
         else { return true }
         switch unsafe transaction.pointee.step {
         case 0:
@@ -524,8 +463,8 @@ extension Shard {
             return false
         case 1:
             let reply = unsafe transaction.pointee.parts[0].reply
-            guard let element = unsafe reply.withUnsafeBytes({ unsafe ReplyText.bulk($0) }) else {
-                let isNothing = reply == Array("$-1\r\n".utf8) || reply == Array("_\r\n".utf8)
+            guard let element = RESPText.bulk(reply) else {
+                let isNothing = reply == RESPText.null(version: context.version)
                 guard isNothing, facts.flags.contains(.blocking) else {
                     return unsafe answered(transaction, number, reply)
                 }
@@ -579,145 +518,14 @@ extension Shard {
     ) {
         switch context.step {
         case .whole, .weigh: break
-        case .stamp:
-            guard let stamp = unsafe stamp(words[1], context.table, for: context.asker) else {
-                return out.error(Self.noPermission)
-            }
-            out.bulk("\(stamp)")
         case .keyEvent: deliverKeyEvent(words, context)
         case .monitor: deliverToMonitors(words, context)
-        case .clients: executeClients(words, into: &out)
+
         case .databases: out.bulk(DatabaseFigures.text(databaseFigures()))
-        case .check, .allow:
-            for place in stride(from: 1, to: words.count, by: Int(facts.keyStep)) {
-                if facts.command == .msetnx, unsafe isThere(words[place], context) {
-                    return out.integer(0)
-                }
-                guard unsafe mayOverwrite(words[place], context) else {
-                    return out.error(Self.noPermission)
-                }
-            }
-            if context.step == .allow { return out.ok() }
-            var bytes = Store.logBytes(changes: (words.count - 1) / Int(facts.keyStep))
-            for place in 1..<words.count { bytes += unsafe words[place].count }
-            guard store.keepLogRoom(bytes, for: context.transaction) else {
-                return writeFailure(.unwritable, into: &out)
-            }
-            out.ok()
-        case .lend: lend(words, context, into: &out)
         case .wait, .leave, .call: executeWaiting(facts, words, context, into: &out)
         case .borrow: executeWithLent(facts, words, context, into: &out)
-        case .dump:
-            let found = unsafe look(words[1], context, into: &out)
-            if case .refused = found { return }
-            guard case .record(let record) = found else { return out.null() }
-            if facts.command != .copy {
-                guard unsafe mayOverwrite(words[1], context) else {
-                    return out.error(Self.noPermission)
-                }
-                guard store.keepLogRoom(Store.logBytes(changes: 1), for: context.transaction) else {
-                    return writeFailure(.unwritable, into: &out)
-                }
-            }
-            writeBlock(record, into: &out)
-        case .restore:
-            if unsafe words[3][0] == UInt8(ascii: "0"),
-                unsafe isThere(words[1], context)
-            {
-                return out.integer(0)
-            }
-            let block = unsafe words[2]
-            let (value, expiresAt) = unsafe RecordBlock.read(block)
-            let command = unsafe command(
-                .put, words[1], context, value: value,
-                expiry: expiresAt == 0 ? .never : .at(expiresAt))
-            let event: KeyEvent =
-                switch facts.command {
-                case .copy: .copyTo
-                case .move: .moveTo
-                default: .renameTo
-                }
-            if write(command, context, event, into: &out) { out.integer(1) }
+        case .stamp, .check, .allow, .lend, .dump, .restore:
+            withCall(facts, words, context, into: &out) { $0.runStep() }
         }
-    }
-}
-
-extension Shard {
-    func writeBlock(_ record: Record, into out: inout RESPWriter) {
-        let count = unsafe RecordBlock.headBytes + record.written.count
-        out.beginBulk(count)
-        if let room = unsafe out.room(count) { unsafe RecordBlock.write(record, to: room) }
-        out.endLine()
-    }
-}
-
-/// The format of a record that one shard sends to another: kind, content type, expiry, value.
-enum RecordBlock {
-    static let headBytes = 11
-
-    static func write(_ record: Record, to room: UnsafeMutableRawBufferPointer) {
-        unsafe room.storeBytes(of: record.kind.rawValue, as: UInt8.self)
-        unsafe room.storeBytes(of: record.contentType, toByteOffset: 1, as: UInt16.self)
-        unsafe room.storeBytes(of: record.expiresAt, toByteOffset: 3, as: Int64.self)
-        unsafe UnsafeMutableRawBufferPointer(rebasing: room[headBytes...])
-            .copyMemory(from: record.written)
-    }
-
-    static func read(_ block: UnsafeRawBufferPointer) -> (Value, expiresAt: Int64) {
-        let kind = unsafe ValueKind(rawValue: block[0]) ?? .bytes
-        let type = unsafe block.loadUnaligned(fromByteOffset: 1, as: UInt16.self)
-        let expiresAt = unsafe block.loadUnaligned(fromByteOffset: 3, as: Int64.self)
-        let value = unsafe UnsafeRawBufferPointer(rebasing: block[headBytes...])
-        return unsafe (Value(kind, value, contentType: type), expiresAt)
-    }
-}
-
-/// Parses the replies that shards send to each other.
-enum ReplyText {
-    /// Parses an integer reply, `:number`.
-    static func number(_ reply: UnsafeRawBufferPointer) -> Int64? {
-        guard reply.count > 3, unsafe reply[0] == UInt8(ascii: ":") else { return nil }
-        return unsafe RESPNumber.integer(
-            UnsafeRawBufferPointer(rebasing: reply[1..<(reply.count - 2)]))
-    }
-
-    /// The bytes of a string; nil for a null, or an error.
-    static func bulk(_ reply: UnsafeRawBufferPointer) -> [UInt8]? {
-        guard reply.count > 3, unsafe reply[0] == UInt8(ascii: "$"),
-            unsafe reply[1] != UInt8(ascii: "-"), let end = unsafe lineEnd(reply, 1)
-        else { return nil }
-        return unsafe Array(reply[(end + 2)..<(reply.count - 2)])
-    }
-
-    /// A stamp. It is sent as a string because it may be larger than a RESP integer can be.
-    static func bulkNumber(_ reply: UnsafeRawBufferPointer) -> UInt64? {
-        guard let digits = unsafe bulk(reply) else { return nil }
-        return UInt64(String(decoding: digits, as: UTF8.self))
-    }
-
-    /// The elements of an array of strings and nulls, each in its RESP form.
-    static func elements(_ reply: UnsafeRawBufferPointer) -> [[UInt8]] {
-        guard reply.count > 3, unsafe reply[0] == UInt8(ascii: "*"),
-            let head = unsafe lineEnd(reply, 1)
-        else { return [] }
-        var elements: [[UInt8]] = []
-        var at = head + 2
-        while at < reply.count, let line = unsafe lineEnd(reply, at) {
-            var end = line + 2
-            if unsafe reply[at] == UInt8(ascii: "$"), unsafe reply[at + 1] != UInt8(ascii: "-") {
-                let digits = unsafe UnsafeRawBufferPointer(rebasing: reply[(at + 1)..<line])
-                end += Int(unsafe RESPNumber.integer(digits) ?? 0) + 2
-            }
-            guard end <= reply.count else { break }
-            unsafe elements.append(Array(reply[at..<end]))
-            at = end
-        }
-        return elements
-    }
-
-    private static func lineEnd(_ reply: UnsafeRawBufferPointer, _ start: Int) -> Int? {
-        var at = start
-        while at < reply.count, unsafe reply[at] != 0x0D { at += 1 }
-        return at < reply.count ? at : nil
     }
 }

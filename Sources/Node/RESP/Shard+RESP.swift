@@ -1,6 +1,7 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -31,9 +32,9 @@ extension Shard {
         let table = unsafe store.table(
             UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount),
             adding: true)
-        let state = unsafe resp
-        let id = unsafe state.pointee.nextID
-        unsafe state.pointee.nextID += UInt64(self.state.pointee.shardCount)
+        let resp = unsafe resp
+        let id = unsafe resp.pointee.nextID
+        unsafe resp.pointee.nextID += UInt64(state.pointee.shardCount)
         let isForRESP = line.flags.contains(.respListener)
         let session = UnsafeMutablePointer<RESPSession>.allocate(capacity: 1)
         let isTrusted =
@@ -49,7 +50,7 @@ extension Shard {
                 local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: turn.nowMs))
         unsafe session.pointee.limits.allowsInline = allowsInline
         unsafe applyLogin(line, &session.pointee)
-        unsafe state.pointee.sessions.append(line.number)
+        unsafe resp.pointee.sessions.append(line.number)
         return unsafe session
     }
 
@@ -77,11 +78,11 @@ extension Shard {
         line.session = .unknown
         unsafe session.deinitialize(count: 1)
         unsafe session.deallocate()
-        let state = unsafe resp
-        if let place = unsafe state.pointee.sessions.firstIndex(of: line.number) {
-            let last = unsafe state.pointee.sessions.count - 1
-            unsafe state.pointee.sessions.swapAt(place, last)
-            unsafe state.pointee.sessions.removeLast()
+        let resp = unsafe resp
+        if let place = unsafe resp.pointee.sessions.firstIndex(of: line.number) {
+            let last = unsafe resp.pointee.sessions.count - 1
+            unsafe resp.pointee.sessions.swapAt(place, last)
+            unsafe resp.pointee.sessions.removeLast()
         }
     }
 
@@ -96,13 +97,13 @@ extension Shard {
         if unsafe session.pointee.arriving != nil {
             return unsafe continueArriving(line, session, bytes, count)
         }
-        let state = unsafe resp
+        let resp = unsafe resp
         var used = 0
         working: while used < count {
             let rest = unsafe UnsafeRawBufferPointer(start: bytes + used, count: count - used)
             var parser = RESPRequestParser()
             switch unsafe parser.parse(
-                rest, session.pointee.limits, into: &state.pointee.arguments)
+                rest, session.pointee.limits, into: &resp.pointee.arguments)
             {
             case .needMore(let missing):
                 guard max(rest.count, missing) >= Self.gatherFrom else { break working }
@@ -110,14 +111,14 @@ extension Shard {
                 used += unsafe continueArriving(line, session, bytes + used, rest.count)
                 break working
             case .violation(let violation):
-                unsafe violation.write(into: &state.pointee.out)
+                unsafe violation.write(into: &resp.pointee.out)
                 line.flags.insert(.closeAfterReply)
                 used = count
                 break working
             case .command(let size):
-                let words = unsafe state.pointee.arguments.words(
+                let words = unsafe resp.pointee.arguments.words(
                     of: rest.baseAddress.unsafelyUnwrapped)
-                if used == 0, size < count, unsafe self.state.pointee.shardCount == 1 {
+                if used == 0, size < count, unsafe state.pointee.shardCount == 1 {
                     unsafe prefetchRecords(rest, session.pointee.context.table)
                 }
                 if words.count > 0, unsafe !command(line, session, words) {
@@ -181,7 +182,7 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
         _ bytes: UnsafePointer<UInt8>, _ count: Int
     ) -> Int {
-        let state = unsafe resp
+        let resp = unsafe resp
         let arriving = unsafe session.pointee.arriving.unsafelyUnwrapped
         if arriving.skipper != nil { return unsafe skipArriving(line, session, bytes, count) }
         if arriving.count + count > arriving.capacity {
@@ -205,16 +206,16 @@ extension Shard {
             exemptFromShare(line, bytes: count, missing: missing)
             return count
         case .violation(let violation):
-            unsafe violation.write(into: &state.pointee.out)
+            unsafe violation.write(into: &resp.pointee.out)
             line.flags.insert(.closeAfterReply)
             flushReplies(line)
             return count
         case .command(let size):
             line.turnRequests &-= 1
             let words = arriving.words
-            unsafe state.pointee.mustSend = true
+            unsafe resp.pointee.mustSend = true
             if words.count > 0 { _ = unsafe command(line, session, words) }
-            unsafe state.pointee.mustSend = false
+            unsafe resp.pointee.mustSend = false
             beginNextCommand(line)
             flushReplies(line)
             let left = here.count - size
@@ -239,9 +240,9 @@ extension Shard {
     private mutating func refuseArriving(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ arriving: ArrivingCommand
     ) {
-        let state = unsafe resp
+        let resp = unsafe resp
         if unsafe session.pointee.replies == .on {
-            unsafe state.pointee.out.error(
+            unsafe resp.pointee.out.error(
                 "OOM Too many long commands are arriving at the same time")
         }
         if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
@@ -354,21 +355,21 @@ extension Shard {
     /// Hands the collected replies to the connection. Replies that reveal a write are held back
     /// until the write is durable.
     mutating func flushReplies(_ line: Line) {
-        let state = unsafe resp
-        guard unsafe state.pointee.out.count > 0 else { return }
-        if unsafe state.pointee.out.count > RESPWriter.keptBytesMax {
-            unsafe moveToClientMemory(&state.pointee.out, from: 0, isNeeded: true)
+        let resp = unsafe resp
+        guard unsafe resp.pointee.out.count > 0 else { return }
+        if unsafe resp.pointee.out.count > RESPWriter.keptBytesMax {
+            unsafe moveToClientMemory(&resp.pointee.out, from: 0, isNeeded: true)
         }
         let revealed = store.revealedWrite
         if store.commitPoint.waitsForDisk, store.commitPoint.mustDelay(revealed) {
             guard mail.pending.hasFree else {
                 store.revealedWrite = 0
-                unsafe state.pointee.out.removeAll()
+                unsafe resp.pointee.out.removeAll()
                 return close(line)
             }
             let ticket = awaitAnswer(line, [])
             unsafe delayReply(
-                state.pointee.out.written, Self.parts(state.pointee.out), telling: revealed,
+                resp.pointee.out.written, Self.parts(resp.pointee.out), telling: revealed,
                 to: number, ticket: ticket)
         } else if line.flags.contains(.defersReplies),
             !mail.pending.hasFree
@@ -380,12 +381,12 @@ extension Shard {
                 line.revealedTurn = turn.number
             }
             let isSent =
-                unsafe state.pointee.out.inserts.isEmpty
-                ? append(line, state.pointee.out.written, isNeeded: true)
-                : append(line, state.pointee.out.written, Self.parts(state.pointee.out))
+                unsafe resp.pointee.out.inserts.isEmpty
+                ? append(line, resp.pointee.out.written, isNeeded: true)
+                : append(line, resp.pointee.out.written, Self.parts(resp.pointee.out))
             if !isSent { close(line) }
         }
         store.revealedWrite = 0
-        unsafe state.pointee.out.removeAll()
+        unsafe resp.pointee.out.removeAll()
     }
 }

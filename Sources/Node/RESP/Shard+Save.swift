@@ -1,6 +1,7 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -12,33 +13,33 @@ extension Shard {
     /// SAVE: requests a dump, and replies once the dump is written. Other clients are served
     /// meanwhile. Later commands on this connection wait, as in Redis.
     mutating func save(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
-        let state = unsafe resp
+        let resp = unsafe resp
         guard let dump = store.durability.dumper?.request(at: turn.nowMs, libraries: libraryTexts)
         else {
-            return unsafe state.pointee.out.error(Self.isSaving)
+            return unsafe resp.pointee.out.error(Self.isSaving)
         }
         // Without a reply, SAVE is the same as BGSAVE.
-        if unsafe state.pointee.mutes { return }
+        if unsafe resp.pointee.mutes { return }
         flushReplies(line)
         guard line.state == .open else { return }
         let ticket = awaitAnswer(line, [])
         line.flags.insert(.servesManyKeys)
-        unsafe state.pointee.saves.append(SaveWaiter(ticket: ticket, dump: dump))
+        unsafe resp.pointee.saves.append(SaveWaiter(ticket: ticket, dump: dump))
     }
 
     /// Replies to the clients whose dumps have ended.
     mutating func answerSaves() {
-        let state = unsafe resp
-        guard unsafe !state.pointee.saves.isEmpty, let dumper = store.durability.dumper else {
+        let resp = unsafe resp
+        guard unsafe !resp.pointee.saves.isEmpty, let dumper = store.durability.dumper else {
             return
         }
         let ended = unsafe store.durability.signals.pointee.dumpsEnded.load(ordering: .acquiring)
-        let waiters = unsafe state.pointee.saves
-        unsafe state.pointee.saves.removeAll()
+        let waiters = unsafe resp.pointee.saves
+        unsafe resp.pointee.saves.removeAll()
         let reply: StaticString = dumper.figures.lastFailed ? "-ERR\r\n" : "+OK\r\n"
         for waiter in waiters {
             guard waiter.dump <= ended else {
-                unsafe state.pointee.saves.append(waiter)
+                unsafe resp.pointee.saves.append(waiter)
                 continue
             }
             deliver(waiter.ticket) { shard, line, _ in
@@ -62,7 +63,7 @@ extension Shard {
         if facts.command == .bgsave, words.count > 1,
             unsafe words.count > 2 || !words[1].isOption("schedule")
         {
-            return out.error(Self.syntaxError)
+            return out.error(RedisError.syntax)
         }
         if facts.command == .bgsave {
             guard store.durability.dumper?.request(at: turn.nowMs, libraries: libraryTexts) != nil
@@ -71,7 +72,7 @@ extension Shard {
             }
             // Redis waits for the end of a transaction before it forks, and its reply says so.
             return out.simple(
-                unsafe resp.pointee.isInTransaction
+                scratch.isInTransaction
                     ? "Background saving scheduled" : "Background saving started")
         }
         guard unsafe !store.durability.signals.pointee.isRunning else {
@@ -83,7 +84,7 @@ extension Shard {
             )
         }
         out.simple(
-            unsafe resp.pointee.isInTransaction
+            scratch.isInTransaction
                 ? "Background append only file rewriting scheduled"
                 : "Background append only file rewriting started")
     }

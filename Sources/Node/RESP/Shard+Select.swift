@@ -1,6 +1,7 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -17,7 +18,7 @@ extension Shard {
     ) -> Selection {
         guard unsafe RESPDatabases.isName(word) else {
             guard let number = unsafe RESPNumber.integer(word) else {
-                return .refused(Self.notInteger)
+                return .refused(RedisError.notInteger)
             }
             return store.databaseTable(number, beside: context.table).map { .table($0) }
                 ?? .refused("ERR DB index is out of range")

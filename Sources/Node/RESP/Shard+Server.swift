@@ -1,8 +1,9 @@
-import Storage
 import Glibc
 import Keyspace
 import Machine
 import Options
+import RedisCommands
+import Storage
 import Wire
 
 /// Commands about the server: its state, its configuration, its cluster.
@@ -11,7 +12,7 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, into out: inout RESPWriter
     ) {
         switch facts.command {
-        case .command: commandCommand(words, into: &out)
+
         case .info: info(words, databaseFigures(), into: &out)
         case .config: config(words, into: &out)
         case .cluster: cluster(words, into: &out)
@@ -27,7 +28,7 @@ extension Shard {
             out.integer(Int64(store.keyspace.position))
             out.array(0)
         case .wait:
-            guard unsafe integer(words[1], into: &out) != nil else { return }
+            guard unsafe out.requireInteger(words[1]) != nil else { return }
             guard let timeout = unsafe RESPNumber.integer(words[2]) else {
                 return out.error("ERR timeout is not an integer or out of range")
             }
@@ -76,7 +77,7 @@ extension Shard {
 
     private mutating func forget(_ words: RESPWords, into out: inout RESPWriter) {
         let isForced = unsafe words.count == 4 && words[3].isOption("force")
-        guard isForced || words.count == 3 else { return out.error(Self.syntaxError) }
+        guard isForced || words.count == 3 else { return out.error(RedisError.syntax) }
         let id = unsafe words[2]
         let nodes = clusterNodes
         guard
@@ -104,11 +105,11 @@ extension Shard {
 
     private mutating func cluster(_ words: RESPWords, into out: inout RESPWriter) {
         let name = unsafe words[1]
-        guard let row = unsafe subcommand(.cluster, name) else {
-            return unsafe unknownSubcommand(.cluster, name, into: &out)
+        guard let row = unsafe RESPCommand.cluster.subcommand(name) else {
+            return unsafe out.unknownSubcommand(.cluster, name)
         }
         guard row.takes(words.count) else {
-            return unsafe wrongSubcommandArity(.cluster, name, into: &out)
+            return unsafe out.wrongSubcommandArity(.cluster, name)
         }
         let address = ClusterAddress(unsafe state.pointee.facts.address)
         let id = Self.clusterID(unsafe state.pointee.facts.nodeID)
@@ -160,10 +161,10 @@ extension Shard {
             out.bulk("health")
             out.bulk("online")
         case "countkeysinslot":
-            guard let slot = unsafe integer(words[2], into: &out) else { return }
+            guard let slot = unsafe out.requireInteger(words[2]) else { return }
             guard slot >= 0, slot < Int64(Slot.count) else { return out.error("ERR Invalid slot") }
             out.error("ERR Keys are not counted by slot")
-        default: help(.cluster, into: &out)
+        default: out.help(.cluster)
         }
     }
 

@@ -1,7 +1,8 @@
-import Storage
 import Identity
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// Commands about the connection itself: its user, its database, its protocol version.
@@ -10,25 +11,25 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) {
-        let state = unsafe resp
+        let resp = unsafe resp
         switch facts.command {
-        case .select: unsafe select(session, words, into: &state.pointee.out)
+        case .select: unsafe select(session, words, into: &resp.pointee.out)
         case .readonly, .readwrite:
             unsafe session.pointee.readsLocally = facts.command == .readonly
-            unsafe state.pointee.out.ok()
+            unsafe resp.pointee.out.ok()
         case .quit:
             // The session exists until the client closes, but it must get no more redirected
             // notifications.
             let id = unsafe session.pointee.id
-            unsafe self.state.pointee.desk.clients.withLock { $0[id] = nil }
-            unsafe state.pointee.out.ok()
+            unsafe state.pointee.desk.clients.withLock { $0[id] = nil }
+            unsafe resp.pointee.out.ok()
             line.flags.insert(.closeAfterReply)
-        case .reset: unsafe reset(line, session, into: &state.pointee.out)
+        case .reset: unsafe reset(line, session, into: &resp.pointee.out)
         case .auth: unsafe auth(line, session, words)
         case .hello: unsafe hello(line, session, words)
         case .client: unsafe client(line, session, words)
-        case .monitor: unsafe monitor(line, session, into: &state.pointee.out)
-        case .acl: unsafe accessList(session, words, into: &state.pointee.out)
+        case .monitor: unsafe monitor(line, session, into: &resp.pointee.out)
+        case .acl: unsafe accessList(session, words, into: &resp.pointee.out)
         default: invariant(false, "not a command about the session")
         }
     }
@@ -73,10 +74,10 @@ extension Shard {
     private mutating func auth(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) {
-        let state = unsafe resp
+        let resp = unsafe resp
         switch words.count {
         case 2 where unsafe APIKey.digest(of: words[1].bytes) != nil:
-            unsafe logIn(line, session, apiKey: words[1], into: &state.pointee.out)
+            unsafe logIn(line, session, apiKey: words[1], into: &resp.pointee.out)
         // A client with the URL `redis://:PASSWORD@HOST` sends only a password.
         case 2 where settings.hasAdmin:
             var admin = Array("admin".utf8)
@@ -85,11 +86,11 @@ extension Shard {
                     line, session, name: UnsafeRawBufferPointer(name), secret: words[1])
             }
         case 2:
-            unsafe state.pointee.out.error(
+            unsafe resp.pointee.out.error(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?"
             )
         case 3: unsafe logIn(line, session, name: words[1], secret: words[2])
-        default: unsafe state.pointee.out.error(Self.syntaxError)
+        default: unsafe resp.pointee.out.error(RedisError.syntax)
         }
     }
 
@@ -181,14 +182,14 @@ extension Shard {
     ) {
         line.flags.remove(.servesManyKeys)
         guard let session = unsafe line.resp else { return }
-        let state = unsafe resp
+        let resp = unsafe resp
         let hello = unsafe session.pointee.helloAsked
         unsafe session.pointee.helloAsked = nil
-        unsafe state.pointee.out.version = session.pointee.context.version
+        unsafe resp.pointee.out.version = session.pointee.context.version
         switch verdict {
         case .accepted:
             guard case .user = caller else {
-                unsafe state.pointee.out.error(Self.wrongPassword)
+                unsafe resp.pointee.out.error(Self.wrongPassword)
                 break
             }
             unsafe session.pointee.user = unsafe session.pointee.userAsked
@@ -210,12 +211,12 @@ extension Shard {
             if let hello {
                 unsafe greet(session, version: hello.version, name: hello.name)
             } else {
-                unsafe state.pointee.out.ok()
+                unsafe resp.pointee.out.ok()
             }
-        case .refused: unsafe state.pointee.out.error(Self.wrongPassword)
-        case .busy: unsafe state.pointee.out.error("ERR Too many logins are under way, try again")
+        case .refused: unsafe resp.pointee.out.error(Self.wrongPassword)
+        case .busy: unsafe resp.pointee.out.error("ERR Too many logins are under way, try again")
         case .throttled:
-            unsafe state.pointee.out.error("ERR Too many logins have failed, try later")
+            unsafe resp.pointee.out.error("ERR Too many logins have failed, try later")
         }
         flushReplies(line)
         makeRunnable(line)
@@ -226,15 +227,15 @@ extension Shard {
     private mutating func hello(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) {
-        let state = unsafe resp
+        let resp = unsafe resp
         var version = unsafe session.pointee.context.version
         if words.count > 1 {
             guard let number = unsafe RESPNumber.integer(words[1]) else {
-                return unsafe state.pointee.out.error(
+                return unsafe resp.pointee.out.error(
                     "ERR Protocol version is not an integer or out of range")
             }
             guard number == 2 || number == 3 else {
-                return unsafe state.pointee.out.error("NOPROTO unsupported protocol version")
+                return unsafe resp.pointee.out.error("NOPROTO unsupported protocol version")
             }
             version = UInt8(number)
         }
@@ -248,15 +249,15 @@ extension Shard {
                 place += 3
             } else if unsafe words[place].isOption("setname"), left >= 1 {
                 guard unsafe Self.isName(words[place + 1]) else {
-                    return unsafe state.pointee.out.error(Self.badName)
+                    return unsafe resp.pointee.out.error(Self.badName)
                 }
                 name = unsafe Array(words[place + 1])
                 place += 2
             } else {
-                unsafe state.pointee.out.begin(error: "ERR Syntax error in HELLO option '")
-                unsafe state.pointee.out.addPrintable(words[place])
-                unsafe state.pointee.out.add("'")
-                return unsafe state.pointee.out.endLine()
+                unsafe resp.pointee.out.begin(error: "ERR Syntax error in HELLO option '")
+                unsafe resp.pointee.out.addPrintable(words[place])
+                unsafe resp.pointee.out.add("'")
+                return unsafe resp.pointee.out.endLine()
             }
         }
         if let login {
@@ -265,7 +266,7 @@ extension Shard {
                 line, session, name: words[login], secret: words[login + 1])
         }
         guard unsafe session.pointee.isServed else {
-            return unsafe state.pointee.out.error(
+            return unsafe resp.pointee.out.error(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time"
             )
         }
@@ -275,25 +276,25 @@ extension Shard {
     private mutating func greet(
         _ session: UnsafeMutablePointer<RESPSession>, version: UInt8, name: [UInt8]?
     ) {
-        let state = unsafe resp
+        let resp = unsafe resp
         unsafe session.pointee.context.version = version
         if let name { unsafe session.pointee.name = name }
-        unsafe state.pointee.out.version = version
-        unsafe state.pointee.out.map(7)
-        unsafe state.pointee.out.bulk("server")
-        unsafe state.pointee.out.bulk("redis")
-        unsafe state.pointee.out.bulk("version")
-        unsafe state.pointee.out.bulk(ServerFacts.redisVersion)
-        unsafe state.pointee.out.bulk("proto")
-        unsafe state.pointee.out.integer(Int(version))
-        unsafe state.pointee.out.bulk("id")
-        unsafe state.pointee.out.integer(Int64(session.pointee.id))
-        unsafe state.pointee.out.bulk("mode")
-        unsafe state.pointee.out.bulk("standalone")
-        unsafe state.pointee.out.bulk("role")
-        unsafe state.pointee.out.bulk("master")
-        unsafe state.pointee.out.bulk("modules")
-        unsafe state.pointee.out.array(0)
+        unsafe resp.pointee.out.version = version
+        unsafe resp.pointee.out.map(7)
+        unsafe resp.pointee.out.bulk("server")
+        unsafe resp.pointee.out.bulk("redis")
+        unsafe resp.pointee.out.bulk("version")
+        unsafe resp.pointee.out.bulk(ServerFacts.redisVersion)
+        unsafe resp.pointee.out.bulk("proto")
+        unsafe resp.pointee.out.integer(Int(version))
+        unsafe resp.pointee.out.bulk("id")
+        unsafe resp.pointee.out.integer(Int64(session.pointee.id))
+        unsafe resp.pointee.out.bulk("mode")
+        unsafe resp.pointee.out.bulk("standalone")
+        unsafe resp.pointee.out.bulk("role")
+        unsafe resp.pointee.out.bulk("master")
+        unsafe resp.pointee.out.bulk("modules")
+        unsafe resp.pointee.out.array(0)
     }
 
     static var badName: StaticString {

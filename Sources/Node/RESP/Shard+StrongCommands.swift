@@ -1,7 +1,8 @@
-import Storage
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// Commands on the strong tables of a cluster.
@@ -32,7 +33,8 @@ extension Shard {
             return .none
         case .move, .copy:
             let target =
-                facts.command == .move ? moveTarget(words, context) : copyTarget(words, context)
+                facts.command == .move
+                ? targetTable(facts, words, context) : targetTable(facts, words, context)
             if let target, target != context.table {
                 return store.isStrong(target) || store.isStrong(context.table)
                     ? .unsupported : .none
@@ -149,7 +151,7 @@ extension Shard {
         _ queue: CommandQueue, watched: [WatchedKey]?, _ line: Line, _ context: RESPContext
     ) -> Care {
         guard mayWaitForCluster else { return refuse(Self.busy) }
-        guard mayPropose(bytes: queue.bytes) else { return refuse(Self.outOfRoom) }
+        guard mayPropose(bytes: queue.bytes) else { return refuse(RedisError.outOfRoom) }
         var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
         for (number, entry) in queue.entries.enumerated() {
             queue.withWords(number) { words in
@@ -216,7 +218,7 @@ extension Shard {
         out.version = context.version
         for one in watched ?? [] {
             let stamp = unsafe one.key.withUnsafeBytes {
-                unsafe self.stamp($0, one.table, for: context.asker)
+                unsafe store.stamp($0, one.table, for: context.asker)
             }
             if stamp == one.stamp { continue }
             out.nullArray()
@@ -282,14 +284,14 @@ extension Shard {
     }
 
     private mutating func refuse(_ failure: StrongRequest.Failure) -> Care {
-        let state = unsafe resp
-        unsafe state.pointee.out.add(Self.reply(to: failure))
+        let resp = unsafe resp
+        unsafe resp.pointee.out.add(Self.reply(to: failure))
         return .isAnswered
     }
 
     mutating func refuse(_ error: StaticString) -> Care {
-        let state = unsafe resp
-        unsafe state.pointee.out.error(error)
+        let resp = unsafe resp
+        unsafe resp.pointee.out.error(error)
         return .isAnswered
     }
 

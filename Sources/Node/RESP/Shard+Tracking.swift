@@ -1,7 +1,8 @@
-import Storage
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -267,7 +268,7 @@ extension Shard {
         into out: inout RESPWriter
     ) {
         let isOn = unsafe words[2].isOption("on")
-        guard unsafe isOn || words[2].isOption("off") else { return out.error(Self.syntaxError) }
+        guard unsafe isOn || words[2].isOption("off") else { return out.error(RedisError.syntax) }
         let asker = unsafe session.pointee.context.asker
         guard var options = trackingOptions(words, asker, into: &out) else { return }
         guard isOn else {
@@ -292,7 +293,7 @@ extension Shard {
         replyMemory.dropUnusedTexts(for: options.bytes)
         guard tracking.adopt(options) else {
             replyMemory.callForRoom()
-            return out.error(Self.outOfRoom)
+            return out.error(RedisError.outOfRoom)
         }
         if before == nil {
             // Tracking was off when EXEC began, so the transaction's reads were not remembered.
@@ -346,7 +347,7 @@ extension Shard {
                 unsafe tracking.prefixes.append(Array(words[place]))
                 place += 1
             } else if unsafe word.isOption("redirect"), place < words.count {
-                guard let id = unsafe integer(words[place], into: &out) else { return nil }
+                guard let id = unsafe out.requireInteger(words[place]) else { return nil }
                 guard id > 0, ownClient(UInt64(id), of: asker) != nil else {
                     out.error("ERR The client ID you want redirect to does not exist")
                     return nil
@@ -354,7 +355,7 @@ extension Shard {
                 tracking.redirect = UInt64(id)
                 place += 1
             } else {
-                out.error(Self.syntaxError)
+                out.error(RedisError.syntax)
                 return nil
             }
         }
@@ -398,7 +399,7 @@ extension Shard {
             out.error(
                 "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.")
         } else {
-            out.error(Self.syntaxError)
+            out.error(RedisError.syntax)
         }
     }
 

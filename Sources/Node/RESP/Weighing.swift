@@ -1,6 +1,7 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// One shard's estimate for a command of a transaction.
@@ -98,7 +99,9 @@ extension Shard {
             if words.count == 2 { weighing.grown[hash(1)] = nil }
             return false
         }
-        if facts.flags.contains(.write), let bytes = touchedBytes(facts.command, words) {
+        if facts.flags.contains(.write),
+            let bytes = inspect(facts, words, entry.context).touchedBytes()
+        {
             // A string is padded only once. Doubling spares most questions for rising offsets.
             if bytes.upperBound <= weighing.grown[hash(1)]?.bytes ?? 0 {
                 weighing.effortUs += bytes.count / 256
@@ -123,7 +126,7 @@ extension Shard {
         }
         let addedUs = added.bytes > 0 ? facts.effort(words, on: added) : 0
         let isSearch = facts.command == .lrem || facts.command == .linsert || facts.command == .lpos
-        if !facts.isSliced, addedUs > Self.commandEffortUsMax {
+        if !facts.isSliced, addedUs > Call.commandEffortUsMax {
             weighing.effortUs += addedUs + StoreLimits.effortUsMax
         } else if target != nil || isSearch || !facts.isSliced && !facts.flags.contains(.write) {
             weighing.effortUs += addedUs
@@ -168,11 +171,11 @@ extension Shard {
         if facts.isSliced {
             // These estimates only decide when to slice, and assume that all data is in the cache.
             weight.effortUs *= facts.flags.contains(.write) ? 16 : 8
-        } else if weight.effortUs > Self.commandEffortUsMax {
+        } else if weight.effortUs > Call.commandEffortUsMax {
             weight.effortUs += StoreLimits.effortUsMax
         }
         if facts.targetPlace(words) != nil || facts.command == .move {
-            weight.sources = size(facts, words, head.context)
+            weight.sources = inspect(facts, words, head.context).size()
         }
         unsafe withUnsafeBytes(of: weight) {
             unsafe postReply($0, telling: 0, to: shard, ticket: head.ticket)
@@ -185,7 +188,7 @@ extension Shard {
         if let refusal = unsafe refusal(transaction, weighing) {
             let isExec = unsafe transaction.pointee.kind == .exec
             let lead = isExec ? "EXECABORT Transaction discarded because of: " : ""
-            unsafe end(transaction, Array("-\(lead)\(refusal)\r\n".utf8))
+            unsafe end(transaction, RESPText.error("\(lead)\(refusal)"))
             return false
         }
         // A script's commands are not known yet.
@@ -224,7 +227,8 @@ extension Shard {
         guard unsafe transaction.pointee.asker.isOrdinaryUser else { return nil }
         guard unsafe transaction.pointee.kind == .exec else {
             let isSliced = unsafe transaction.pointee.queue.entries[0].facts.isSliced
-            return !isSliced && weighing.effortUs > StoreLimits.effortUsMax ? Self.tooMuchWork : nil
+            return !isSliced && weighing.effortUs > StoreLimits.effortUsMax
+                ? RedisError.tooMuchWork : nil
         }
         if weighing.effortUs > StoreLimits.effortUsMax {
             return "ERR a transaction may do at most 500 ms of work, and 70 ms in one step"

@@ -1,7 +1,8 @@
-import Storage
 import Keyspace
 import Machine
 import Options
+import RedisCommands
+import Storage
 import Synchronization
 
 /// The node's options, with the changes that `CONFIG SET` has made on any member.

@@ -1,6 +1,7 @@
-import Storage
 import Buffers
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 
 /// State that all shards of a node share: a few counters, and the figures that each shard publishes

@@ -1,9 +1,10 @@
-import Storage
 import Buffers
 import Glibc
 import Identity
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -110,6 +111,7 @@ import Wire
         unsafe resp.initialize(
             to: RESPState(
                 shard: start.number, hashing: KeyHash(seed: start.keyspace.seed),
+                tunables: start.state.pointee.desk.tunables,
                 countedIn: start.state.pointee.clientMemory))
         figures = unsafe Figures(shown: start.state.pointee.figures[start.number])
     }

@@ -1,10 +1,11 @@
-import Storage
 import Buffers
 import Glibc
 import HTTP2
 import Keyspace
 import Machine
 public import Options
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -190,7 +191,9 @@ public enum Node {
                 configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.keyEvents
             unsafe state.pointee.stores.pointee.keyEvents.store(
                 keyEvents?.rawValue ?? 0, ordering: .relaxed)
-            unsafe FunctionLibraries.adopt(loaded.libraries, state, log)
+            unsafe FunctionLibraries.adopt(
+                loaded.libraries, into: state.pointee.scripts,
+                countedIn: state.pointee.clientMemory, log)
             for shard in 0..<shardCount {
                 unsafe state.pointee.loaded[shard] = loaded.shards[shard]
             }

@@ -1,7 +1,8 @@
-import Storage
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// The locked keys of this shard, and the requests that wait for them. Locks are taken by
@@ -326,7 +327,8 @@ extension Shard {
     {
         guard context.asker.isOrdinaryUser, !context.isHolding else { return true }
         for place in facts.keys(words) {
-            let target = facts.command == .copy && place == 2 ? copyTarget(words, context) : nil
+            let target =
+                facts.command == .copy && place == 2 ? targetTable(facts, words, context) : nil
             guard unsafe mayLock(words[place], target ?? context.table, context.asker) else {
                 return false
             }
@@ -391,10 +393,10 @@ extension Shard {
             for place in facts.keys(words) {
                 let table =
                     facts.command == .copy && place == 2
-                    ? copyTarget(words, context) ?? context.table : context.table
+                    ? targetTable(facts, words, context) ?? context.table : context.table
                 unsafe claim.keys.insert(store.keyspace.hashing.hash(table, words[place]))
             }
-            if facts.command == .move, let table = moveTarget(words, context) {
+            if facts.command == .move, let table = targetTable(facts, words, context) {
                 unsafe claim.keys.insert(store.keyspace.hashing.hash(table, words[1]))
             }
         }

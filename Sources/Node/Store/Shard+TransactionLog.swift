@@ -1,7 +1,8 @@
-import Storage
 import Journal
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// Begins and commits the transactions of Redis clients. `Store` logs them.
@@ -41,7 +42,9 @@ extension Shard {
 
     /// Refuses a transaction because the log has no room for its end record.
     mutating func refuseUnlogged(_ kind: RESPTransaction.Kind, into out: inout RESPWriter) {
-        guard kind == .exec else { return writeFailure(.unwritable, into: &out) }
+        guard kind == .exec else {
+            return out.error(RedisError.refusal(.unwritable, isInCluster: store.isInCluster))
+        }
         out.error(
             "EXECABORT Transaction discarded because of: MISCONF The node cannot write to its disk, so it takes no writes; see /ready"
         )

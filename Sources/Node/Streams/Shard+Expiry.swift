@@ -1,7 +1,8 @@
-import Storage
 import Identity
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 
 /// Ends streams whose credential is no longer valid. An expiry is announced 30 seconds ahead. A
 /// revocation ends the stream at once.

@@ -1,6 +1,7 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// Commands on collections that are on different shards. One shard lends another a copy of a
@@ -46,10 +47,10 @@ extension Shard {
             var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
             for place in 0..<words.count { unsafe all.append(Array(words[place])) }
             for part in unsafe transaction.pointee.parts {
-                let blocks = unsafe part.reply.withUnsafeBytes { unsafe ReplyText.elements($0) }
+                let blocks = RESPText.elements(part.reply)
                 for (place, block) in zip(part.words, blocks) {
                     unsafe all.append(Array(words[place]))
-                    all.append(unsafe block.withUnsafeBytes { unsafe ReplyText.bulk($0) } ?? [])
+                    all.append(RESPText.bulk(block) ?? [])
                 }
             }
             unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: home, words: [])]
@@ -64,40 +65,19 @@ extension Shard {
         }
     }
 
-    /// Replies with the record of each key as a block, or with null for a missing key.
-    mutating func lend(_ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter) {
-        let start = out.count
-        var bytes = 0
-        out.array(words.count - 1)
-        for place in 1..<words.count {
-            let before = out.count
-            switch unsafe look(words[place], context, into: &out) {
-            case .refused:
-                // Drop the earlier output, so that the reply is only the error.
-                return out.remove(from: start, to: before)
-            case .missing: out.null()
-            case .record(let record):
-                bytes += unsafe record.written.count
-                guard ensureRoomToCopy(bytes, into: &out, from: start) else { return }
-                writeBlock(record, into: &out)
-            }
-        }
-    }
-
     /// Runs a command that arrives together with its lent source records.
     mutating func executeWithLent(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
     ) {
-        let resp = unsafe resp
         let lent = LentRecords(words)
-        unsafe resp.pointee.lent = lent
+        scratch.lent = lent
         var whole = context
         whole.step = .whole
         if !refusesWork(facts, lent.command, whole, into: &out) {
             executeWhole(facts, lent.command, whole, into: &out)
         }
-        unsafe resp.pointee.lent = nil
+        scratch.lent = nil
     }
 
     /// Whether a command with lent records must run in slices.
@@ -105,10 +85,9 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> Bool {
         guard facts.slices == .members else { return false }
-        let resp = unsafe resp
         let lent = LentRecords(words)
-        unsafe resp.pointee.lent = lent
-        defer { unsafe resp.pointee.lent = nil }
+        scratch.lent = lent
+        defer { scratch.lent = nil }
         return isLong(facts, lent.command, context)
     }
 
@@ -126,7 +105,7 @@ extension Shard {
         let next = keys.dropped(before: first + step).first
         if step > 0 {
             let reply = unsafe transaction.pointee.parts[0].reply
-            let isNothing = reply == Array("*-1\r\n".utf8) || reply == Array("_\r\n".utf8)
+            let isNothing = reply == RESPText.nullArray(version: context.version)
             if !isNothing { return unsafe answered(transaction, number, reply) }
             if next == nil {
                 return unsafe wait(transaction, number, facts, context, words, Array(keys), reply)
@@ -162,12 +141,12 @@ extension Shard {
             store.shard(of: words[1], in: context.table),
             store.shard(of: words[2], in: context.table),
         ]
-        let state = unsafe resp
-        guard let count = unsafe Self.facts(.scard, state),
-            let look = unsafe Self.facts(.sismember, state),
-            let add = unsafe Self.facts(.sadd, state), let remove = unsafe Self.facts(.srem, state)
+        let resp = unsafe resp
+        guard let count = unsafe Self.facts(.scard, resp),
+            let look = unsafe Self.facts(.sismember, resp),
+            let add = unsafe Self.facts(.sadd, resp), let remove = unsafe Self.facts(.srem, resp)
         else { return true }
-        let none = Array(":0\r\n".utf8)
+        let none = RESPText.integer(0)
         switch unsafe transaction.pointee.step {
         case 0:
             unsafe transaction.pointee.parts = [0, 0, 1, 0, 1].map {

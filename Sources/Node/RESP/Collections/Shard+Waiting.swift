@@ -1,7 +1,8 @@
-import Storage
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -12,20 +13,6 @@ import Wire
 /// the command and joins the queue of each key. When a key's shard wakes it, it retries the command
 /// as a transaction.
 extension Shard {
-    /// Handles a command that found no element: blocks the client if that is allowed, or replies
-    /// with null.
-    mutating func waitOrNothing(
-        _ waitsMs: UInt64?, _ kind: ValueKind, isArray: Bool = true, into out: inout RESPWriter
-    ) {
-        let resp = unsafe resp
-        if let waitsMs, unsafe resp.pointee.mayWait {
-            unsafe resp.pointee.waits = (kind, waitsMs)
-        } else if isArray {
-            out.nullArray()
-        } else {
-            out.null()
-        }
-    }
 
     /// Blocks the command that has just run, and keeps a copy of its words.
     mutating func beginWaiting(
@@ -155,35 +142,35 @@ extension Shard {
     private mutating func carryOut(
         _ command: CommandQueue, for client: WaitingClients.Client
     ) -> Bool {
-        let state = unsafe resp
-        let start = unsafe state.pointee.out.count
+        let resp = unsafe resp
+        let start = unsafe resp.pointee.out.count
         let revealedBefore = store.revealedWrite
-        let (version, mayWait) = unsafe (state.pointee.out.version, state.pointee.mayWait)
+        let (version, mayWait) = unsafe (resp.pointee.out.version, scratch.mayWait)
         let commandClient = store.commandClient
         store.revealedWrite = 0
-        unsafe state.pointee.mayWait = true
+        scratch.mayWait = true
         let entry = command.entries[0]
-        unsafe state.pointee.out.version = entry.context.version
+        unsafe resp.pointee.out.version = entry.context.version
         command.withWords(0) { words in
-            unsafe execute(entry.facts, words, entry.context, into: &state.pointee.out)
+            unsafe execute(entry.facts, words, entry.context, into: &resp.pointee.out)
         }
-        let isServed = unsafe state.pointee.waits == nil
-        unsafe state.pointee.waits = nil
+        let isServed = scratch.waits == nil
+        scratch.waits = nil
         if isServed {
-            let reply = unsafe UnsafeRawBufferPointer(rebasing: state.pointee.out.written[start...])
+            let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
             unsafe postReply(
-                reply, Self.parts(state.pointee.out, from: start),
+                reply, Self.parts(resp.pointee.out, from: start),
                 telling: store.revealedWrite,
                 to: client.asker, ticket: client.ticket)
         }
         store.commandClient = commandClient
-        unsafe state.pointee.mayWait = mayWait
+        scratch.mayWait = mayWait
         store.revealedWrite = revealedBefore
-        unsafe state.pointee.out.version = version
+        unsafe resp.pointee.out.version = version
         if start == 0 {
-            unsafe state.pointee.out.removeAll()
+            unsafe resp.pointee.out.removeAll()
         } else {
-            unsafe state.pointee.out.rewind(to: start)
+            unsafe resp.pointee.out.rewind(to: start)
         }
         return isServed
     }
@@ -244,7 +231,7 @@ extension Shard {
     private mutating func answerNothing(_ client: WaitingClients.Client) {
         countWaiting(-1)
         let version = client.command?.entries.first?.context.version ?? 2
-        let nothing = Array((version == 3 ? "_\r\n" : "*-1\r\n").utf8)
+        let nothing = RESPText.nullArray(version: version)
         unsafe nothing.withUnsafeBytes {
             unsafe postReply($0, telling: 0, to: client.asker, ticket: client.ticket)
         }

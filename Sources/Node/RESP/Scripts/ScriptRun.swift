@@ -1,6 +1,7 @@
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
 import Synchronization
 import Wire
 
@@ -84,36 +85,4 @@ import Wire
         return ms >= ScriptLimits.longestMs
             ? "ERR the script has run for 30 seconds and was ended" : nil
     }
-}
-
-/// What FUNCTION STATS shows of a function that runs.
-struct RunningFunction: Sendable {
-    /// The same limits as for a command in SLOWLOG.
-    private static let wordsMax = 32
-    private static let wordBytesMax = 128
-
-    let words: [[UInt8]]
-    let startedMs: UInt64
-
-    /// A user's keys and arguments must not be revealed to others.
-    init(_ words: RESPWords, withArguments: Bool, startedMs: UInt64) {
-        self.words = (0..<min(words.count, withArguments ? Self.wordsMax : 3)).map {
-            unsafe Array(words[$0].prefix(Self.wordBytesMax))
-        }
-        self.startedMs = startedMs
-    }
-}
-
-enum ScriptLimits {
-    /// How long a script runs before its shard serves others.
-    static let sliceNs: UInt64 = 250_000
-    /// How long a script may run without locks. This is longer than a slice, because one script
-    /// that takes locks forces other scripts to take locks too.
-    static let directNs: UInt64 = 1_000_000
-    /// After this time, a running script becomes visible to SCRIPT KILL.
-    static let notedMs: UInt64 = 5
-    /// Every script is stopped after this time.
-    static let longestMs: UInt64 = 30_000
-    /// The size limit of a script. Compiling a script blocks its shard.
-    static let textBytesMax = 1 << 20
 }

@@ -1,8 +1,9 @@
-import Storage
 import Buffers
 import Journal
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Wire
 
 /// Most scripts are short. If their keys are on the connection's shard, nothing can come between

@@ -1,7 +1,8 @@
-import Storage
 import Journal
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -9,24 +10,26 @@ import Wire
 extension Shard {
     mutating func functionCommand(_ words: RESPWords, into out: inout RESPWriter) {
         let name = unsafe words[1]
-        guard let row = unsafe subcommand(.function, name) else {
-            return unsafe unknownSubcommand(.function, name, into: &out)
+        guard let row = unsafe RESPCommand.function.subcommand(name) else {
+            return unsafe out.unknownSubcommand(.function, name)
         }
         guard row.takes(words.count) else {
-            return unsafe wrongSubcommandArity(.function, name, into: &out)
+            return unsafe out.wrongSubcommandArity(.function, name)
         }
         switch row.name {
         case "flush" where words.count > 3, "restore" where words.count > 4:
             let text = "ERR unknown subcommand or wrong number of arguments for '\(row.name)'."
             write(ScriptHeader.Mistake(text + " Try FUNCTION HELP."), into: &out)
         case "load" where isOverMemoryMax(), "restore" where isOverMemoryMax():
-            writeFailure(.outOfMemory, into: &out)
+            out.error(RedisError.refusal(.outOfMemory, isInCluster: store.isInCluster))
         case "load":
             let replaces = unsafe words.count == 4 && words[2].isOption("replace")
             guard words.count == 3 || replaces else {
                 return out.error("ERR Unknown option given")
             }
-            switch unsafe FunctionLibrary.read(Array(words[words.count - 1]), state) {
+            switch unsafe FunctionLibrary.read(
+                Array(words[words.count - 1]), countedIn: clientMemory)
+            {
             case .success(let library):
                 guard changeLibraries(into: &out, { $0.add(library, replaces: replaces) }) else {
                     return
@@ -73,7 +76,7 @@ extension Shard {
             out.integer(all.count)
             out.bulk("functions_count")
             out.integer(all.reduce(0) { $0 + $1.functions.count })
-        default: help(.function, into: &out)
+        default: out.help(.function)
         }
     }
 
@@ -134,10 +137,18 @@ extension Shard {
         defer { store.logMark = mark }
         let isStored = unsafe StoredSetting.functionsName.withUnsafeBytes { name in
             unsafe RDBPayload.make(libraries: next.texts).withUnsafeBytes { bytes in
-                var context = RESPContext(table: ReservedTable.settings)
-                context.asker = .admin
-                let put = unsafe command(.put, name, context, value: Value(.bytes, bytes))
-                return write(put, context, nil, into: &out)
+                let key = unsafe Key(ReservedTable.settings, name, store.keyspace.hashing)
+                let reach = unsafe store.writing(ReservedTable.settings, .admin).reach(at: name)
+                let reply = unsafe store.change(
+                    Command(
+                        .put, key, by: Asker.admin.author, reach: reach, value: Value(.bytes, bytes)
+                    ))
+                guard reply.status == .created || reply.status == .updated else {
+                    out.error(RedisError.refusal(reply.status, isInCluster: store.isInCluster))
+                    return false
+                }
+                store.revealedWrite = reply.position
+                return true
             }
         }
         let libraries = next
@@ -161,7 +172,7 @@ extension Shard {
         }
         var read: [FunctionLibrary] = []
         for text in texts {
-            switch unsafe FunctionLibrary.read(text, state) {
+            switch FunctionLibrary.read(text, countedIn: clientMemory) {
             case .success(let library): read.append(library)
             case .failure(let mistake): return write(mistake, into: &out)
             }

@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import RedisCommands
 import Synchronization
 import Wire
 
@@ -7,11 +8,11 @@ import Wire
 extension Shard {
     mutating func scriptCommand(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter) {
         let name = unsafe words[1]
-        guard let row = unsafe subcommand(.script, name) else {
-            return unsafe unknownSubcommand(.script, name, into: &out)
+        guard let row = unsafe RESPCommand.script.subcommand(name) else {
+            return unsafe out.unknownSubcommand(.script, name)
         }
         guard row.takes(words.count) else {
-            return unsafe wrongSubcommandArity(.script, name, into: &out)
+            return unsafe out.wrongSubcommandArity(.script, name)
         }
         switch row.name {
         case "load": loadScript(words, asker, into: &out)
@@ -34,7 +35,7 @@ extension Shard {
             unsafe state.pointee.scripts.forgotten.add(1, ordering: .relaxed)
             out.ok()
         case "kill": killScript(isFunction: false, into: &out)
-        default: help(.script, into: &out)
+        default: out.help(.script)
         }
     }
 

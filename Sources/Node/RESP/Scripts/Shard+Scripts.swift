@@ -1,7 +1,8 @@
-import Storage
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -44,7 +45,7 @@ extension Shard {
     {
         guard let count = unsafe RESPNumber.integer(words[2]) else {
             if command == .fcall || command == .fcallRO { return "ERR Bad number of keys provided" }
-            return notInteger
+            return RedisError.notInteger
         }
         if count > words.count - 3 {
             return "ERR Number of keys can't be greater than number of args"
@@ -264,7 +265,7 @@ extension Shard {
                     return false
                 }
             case .rests: return false
-            case .outOfRoom: return unsafe abandon(transaction, number, Self.outOfRoom)
+            case .outOfRoom: return unsafe abandon(transaction, number, RedisError.outOfRoom)
             case .ended:
                 let reply = run.machine.reply
                 _ = unsafe transaction.pointee.heldReplies.grow(by: reply.count, isNeeded: true)
@@ -282,7 +283,7 @@ extension Shard {
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int, _ why: StaticString
     ) -> Bool {
         unsafe transaction.pointee.script = nil
-        unsafe transaction.pointee.replies[number] = Array("-\(why)\r\n".utf8)
+        unsafe transaction.pointee.replies[number] = RESPText.error(why)
         return true
     }
 
@@ -302,7 +303,7 @@ extension Shard {
         switch beginScript(entry.facts.command, words, context, mayAdminister: mayAdminister) {
         case .success(let run): return run
         case .failure(let mistake):
-            unsafe transaction.pointee.replies[number] = Array("-\(mistake.text)\r\n".utf8)
+            unsafe transaction.pointee.replies[number] = RESPText.error(mistake.text)
             return nil
         }
     }
@@ -340,7 +341,7 @@ extension Shard {
             ?? ScriptMachine(owner: owner, forgotten: forgotten, countedIn: clientMemory)
         guard let machine else {
             replyMemory.callForRoom()
-            return .failure(.init("\(Self.outOfRoom)"))
+            return .failure(.init("\(RedisError.outOfRoom)"))
         }
         machine.begin(text.name, version: context.version)
         if let function = found.function { machine.call(function: function.name) }
@@ -362,7 +363,7 @@ extension Shard {
         case answer([UInt8])
 
         static func refused(_ why: StaticString) -> ScriptVerdict {
-            .answer(Array("-ERR \(why)\r\n".utf8))
+            .answer(RESPText.error("ERR \(why)"))
         }
     }
 
@@ -375,7 +376,7 @@ extension Shard {
         guard case .command(let facts) = verdict else { return verdict }
         let words = run.machine.words
         if store.isInCluster, strongUse(facts, words, run.context) != .none {
-            return .answer(Array("-\(Self.undeclaredStrongKey)\r\n".utf8))
+            return .answer(RESPText.error(Self.undeclaredStrongKey))
         }
         if unsafe holdsKeys(facts, words, run.context.table, transaction) { return verdict }
         if unsafe transaction.pointee.kind == .single && !run.hasWritten { return nil }
@@ -392,7 +393,7 @@ extension Shard {
                 return .refused("Invalid command passed to redis.acl_check_cmd()")
             }
             let isAllowed = !facts.flags.contains(.adminOnly) || run.mayAdminister
-            return .answer(Array(isAllowed ? ":1\r\n".utf8 : ":0\r\n".utf8))
+            return .answer(RESPText.integer(isAllowed ? 1 : 0))
         }
         guard let facts else { return .refused("Unknown Redis command called from script") }
         guard facts.takes(words.count) else {
@@ -401,7 +402,7 @@ extension Shard {
         var flags = facts.flags
         // A command with one key has no subcommands.
         if !facts.hasOneKey, words.count > 1, !CommandTable.row(facts.command).subcommands.isEmpty {
-            guard let row = unsafe subcommand(facts.command, words[1]) else {
+            guard let row = unsafe facts.command.subcommand(words[1]) else {
                 return .refused("Unknown Redis command called from script")
             }
             guard row.takes(words.count) else {
@@ -418,7 +419,7 @@ extension Shard {
             return .refused("ACL failure in script: only the admin may run this command")
         }
         if let refusal = userRefusal(facts, words, run.context) {
-            return .answer(Array("-\(refusal)\r\n".utf8))
+            return .answer(RESPText.error(refusal))
         }
         if flags.contains(.write) || facts.command == .publish || facts.command == .spublish
             || facts.command == .pfcount, !run.mayWrite
@@ -429,7 +430,7 @@ extension Shard {
         // start.
         if flags.contains(.denyoom), isOverMemoryMax(), !run.hasWritten, !run.text.hasHeader {
             return .answer(
-                Array("-OOM command not allowed when used memory > 'maxmemory'.\r\n".utf8))
+                RESPText.error("OOM command not allowed when used memory > 'maxmemory'."))
         }
         guard hasStorableKeys(facts, words) else { return .refused("a key is 1 to 1024 bytes") }
         for place in 1..<words.count where unsafe words[place].count > store.limits.valueBytesMax {
@@ -441,10 +442,10 @@ extension Shard {
         if facts.command == .select {
             // SELECT applies only to the rest of the script, not to the connection.
             switch unsafe table(selectedBy: words[1], run.context, mayCreate: run.mayWrite) {
-            case .refused(let why): return .answer(Array("-\(why)\r\n".utf8))
+            case .refused(let why): return .answer(RESPText.error(why))
             case .table(let table): run.context.table = table
             }
-            return .answer(Array("+OK\r\n".utf8))
+            return .answer(RESPText.ok)
         }
         return .command(facts)
     }

@@ -1,6 +1,7 @@
 import Buffers
 import Keyspace
 import Machine
+import RedisCommands
 import Wire
 
 /// Scripts on the strong tables of a cluster. A script runs to its end in the draft: a scratch
@@ -28,7 +29,7 @@ extension Shard {
         let run: ScriptRun
         switch beginScript(entry.facts.command, words, entry.context, mayAdminister: false) {
         case .success(let begun): run = begun
-        case .failure(let mistake): return Self.error(mistake.text)
+        case .failure(let mistake): return RESPText.error(mistake.text)
         }
         var keys: Set<[UInt8]> = []
         for place in entry.facts.keys(words) { keys.insert(unsafe Array(words[place])) }
@@ -63,7 +64,7 @@ extension Shard {
     /// Undoes the request's writes. The client gets the failure instead of the returned reply.
     private mutating func dropDraft(_ failure: StrongRequest.Failure) -> [UInt8] {
         currentDraft?.failure = failure
-        return Self.error("ERR the request has failed")
+        return RESPText.error("ERR the request has failed")
     }
 
     private mutating func draftCall(
@@ -79,18 +80,18 @@ extension Shard {
                 $0 + $1.channel.count + $1.text.count + MemoryLayout<DraftedMessage>.stride
             }
             guard bytes <= Self.strongMessageBytesMax else {
-                return Self.error("ERR a request on a strong table publishes at most 1 MiB")
+                return RESPText.error("ERR a request on a strong table publishes at most 1 MiB")
             }
             messages.append(
                 unsafe DraftedMessage(
                     channel: Array(words[1]), text: Array(words[2]),
                     isSharded: facts.command == .spublish))
-            return Array(":0\r\n".utf8)
+            return RESPText.integer(0)
         case .time, .ping, .echo: break
         default:
             guard context.table == table, strongUse(facts, words, context) == .keys,
                 facts.keys(words).allSatisfy({ keys.contains(unsafe Array(words[$0])) })
-            else { return Self.error("\(Self.undeclaredStrongKey)") }
+            else { return RESPText.error("\(Self.undeclaredStrongKey)") }
             steps += effort(facts, words, context) / Int(ScriptLimits.sliceNs / 1000)
         }
         if facts.flags.contains(.write) { run.noteWrite() }
@@ -107,5 +108,4 @@ extension Shard {
         "ERR scripts on strong tables use only the keys that they declare, in the connection's database"
     }
 
-    private static func error(_ text: String) -> [UInt8] { Array("-\(text)\r\n".utf8) }
 }

@@ -1,4 +1,5 @@
 import Machine
+import RedisCommands
 import Synchronization
 
 /// Optional features that add work to every RESP command while they are enabled. One atomic load

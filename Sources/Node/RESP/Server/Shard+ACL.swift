@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import RedisCommands
 import Wire
 
 /// ACL, based on the node's own users: reports a client's identity and the names of commands. Users
@@ -38,7 +39,7 @@ extension Shard {
             out.array(0)
         case "dryrun": unsafe dryRun(session, known, words, into: &out)
         case "setuser", "deluser", "save", "load": out.error(Self.elsewhere)
-        default: help(.acl, into: &out)
+        default: out.help(.acl)
         }
     }
 
@@ -123,9 +124,9 @@ extension Shard {
             out.add("' not found")
             return out.endLine()
         }
-        guard facts.takes(words.count - 3) else { return wrongArity(facts.command, into: &out) }
+        guard facts.takes(words.count - 3) else { return out.wrongArity(facts.command) }
         var flags = facts.flags
-        if words.count > 4, let row = unsafe subcommand(facts.command, words[4]) {
+        if words.count > 4, let row = unsafe facts.command.subcommand(words[4]) {
             flags = row.flags
         }
         guard unsafe !flags.contains(.adminOnly) || mayAdminister(session) else {

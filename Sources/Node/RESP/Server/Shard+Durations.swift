@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import RedisCommands
 import Synchronization
 import Wire
 
@@ -30,8 +31,8 @@ extension Shard {
     @inline(never)
     private mutating func noteSlow(_ facts: CommandFacts, _ words: RESPWords, _ us: Int) {
         var entry = SlowLog.Entry(
-            id: 0, timeS: turn.wallMs / 1000, durationUs: Int64(us),
-            words: SlowLog.shortened(Self.withoutSecrets(facts, words)), address: "", name: [])
+            timeS: turn.wallMs / 1000, durationUs: Int64(us),
+            words: SlowLog.shortened(Self.withoutSecrets(facts, words)))
         // The client's details are unknown if it is connected to another shard.
         if let line = unsafe resp.pointee.served, let session = unsafe transport.line(line).resp {
             entry.address = unsafe session.pointee.address
@@ -99,7 +100,7 @@ extension Shard {
                 unsafe entry.name.withUnsafeBytes { unsafe out.bulk($0) }
             }
         } else {
-            help(.slowlog, into: &out)
+            out.help(.slowlog)
         }
     }
 
@@ -132,7 +133,7 @@ extension Shard {
         } else if unsafe name.isOption("doctor") {
             out.verbatim("txt", doctorText(desk))
         } else {
-            help(.latency, into: &out)
+            out.help(.latency)
         }
     }
 

@@ -1,22 +1,26 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
 /// MEMORY: the size of a key, and the node's memory use.
 extension Shard {
-    mutating func memory(_ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter) {
+    mutating func memory(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        into out: inout RESPWriter
+    ) {
         switch unsafe String(decoding: words[1], as: UTF8.self).lowercased() {
         case "usage":
             if words.count > 3 {
                 guard words.count == 5, unsafe words[3].isOption("samples") else {
-                    return out.error(Self.syntaxError)
+                    return out.error(RedisError.syntax)
                 }
-                guard let count = unsafe integer(words[4], into: &out) else { return }
-                guard count >= 0 else { return out.error(Self.syntaxError) }
+                guard let count = unsafe out.requireInteger(words[4]) else { return }
+                guard count >= 0 else { return out.error(RedisError.syntax) }
             }
-            switch unsafe look(words[2], context, into: &out) {
+            switch withCall(facts, words, context, into: &out, { unsafe $0.look(words[2]) }) {
             case .refused: break
             case .missing: out.null()
             case .record(let record): out.integer(record.blockBytes)
@@ -38,7 +42,7 @@ extension Shard {
         case "malloc-stats": out.bulk("Stats not supported for the current allocator")
         // The node returns free memory to the operating system automatically.
         case "purge": out.ok()
-        default: help(.memory, into: &out)
+        default: out.help(.memory)
         }
     }
 }

@@ -1,6 +1,7 @@
-import Storage
 import Keyspace
 import Machine
+import RedisCommands
+import Storage
 import Synchronization
 import Wire
 
@@ -38,7 +39,8 @@ extension Shard {
                 if unsafe session.pointee.queue != nil {
                     unsafe session.pointee.queue?.isBroken = true
                 }
-                unsafe writeFailure(.outOfMemory, into: &resp.pointee.out)
+                unsafe resp.pointee.out.error(
+                    RedisError.refusal(.outOfMemory, isInCluster: store.isInCluster))
             }
             return .isAnswered
         }

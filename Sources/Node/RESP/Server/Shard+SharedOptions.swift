@@ -1,7 +1,8 @@
-import Storage
 import Keyspace
 import Machine
 import Options
+import RedisCommands
+import Storage
 import Wire
 
 /// A new value for an option. It is plain data, because it waits among the pending replies.

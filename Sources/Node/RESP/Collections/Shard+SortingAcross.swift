@@ -1,0 +1,120 @@
+import Keyspace
+import RedisCommands
+import Storage
+import Wire
+
+/// SORT with keys on several shards.
+extension Shard {
+    /// Whether BY or GET reads keys derived from the elements. Those keys may be on any shard.
+    func sortsByOtherKeys(_ words: RESPWords) -> Bool {
+        for place in 2..<max(2, words.count - 1)
+        where unsafe words[place].isOption("by") || words[place].isOption("get") {
+            if unsafe words[place + 1].contains(UInt8(ascii: "*")) { return true }
+        }
+        return false
+    }
+
+    /// The elements are fetched first, then the keys they name. The shard of the STORE key sorts,
+    /// or that of the source key if there is no STORE. The named keys are not locked: they are not
+    /// known when locks are taken.
+    mutating func sendSorting(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
+    ) -> Bool {
+        let keys = facts.keys(words)
+        guard let first = keys.first else { return true }
+        var asked = context
+        asked.step = .lend
+        let name = Array("lend".utf8)
+        let source = unsafe Array(words[1])
+        switch unsafe transaction.pointee.step {
+        case 0:
+            let shard = unsafe store.shard(of: words[1], in: context.table)
+            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
+            unsafe transaction.pointee.step = 1
+            unsafe sendPart(transaction, 0, facts, asked, [name, source])
+            return false
+        case 1:
+            if let refusal = unsafe firstError(transaction) {
+                return unsafe answered(transaction, number, refusal)
+            }
+            unsafe transaction.pointee.kept = unsafe transaction.pointee.parts[0].reply
+            guard let named = unsafe namedKeys(transaction.pointee.kept, context, words) else {
+                return unsafe answered(
+                    transaction, number, RESPText.error(SortBudget.refusal))
+            }
+            unsafe transaction.pointee.parts = named.map {
+                RESPTransaction.Part(shard: $0.shard, words: [])
+            }
+            unsafe transaction.pointee.step = 2
+            for part in named.indices {
+                unsafe sendPart(transaction, part, facts, asked, [name] + named[part].keys)
+            }
+            // If the patterns name no keys, no reply is pending, so run the next step now.
+            return named.isEmpty
+                ? unsafe sendSorting(transaction, number, facts, context, words) : false
+        case 2:
+            if let refusal = unsafe firstError(transaction) {
+                return unsafe answered(transaction, number, refusal)
+            }
+            var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
+            for place in 0..<words.count { unsafe all.append(Array(words[place])) }
+            let kept = unsafe transaction.pointee.kept
+            let named = namedKeys(kept, context, words) ?? []
+            let replies = unsafe [kept] + transaction.pointee.parts.map(\.reply)
+            for (keys, reply) in zip([[source]] + named.map(\.keys), replies) {
+                let blocks = RESPText.elements(reply)
+                for (key, block) in zip(keys, blocks) {
+                    all.append(key)
+                    all.append(RESPText.bulk(block) ?? [])
+                }
+            }
+            let home = unsafe store.shard(of: words[first], in: context.table)
+            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: home, words: [])]
+            unsafe transaction.pointee.step = 3
+            asked.step = .borrow
+            unsafe sendPart(transaction, 0, facts, asked, all)
+            return false
+        default:
+            return unsafe answered(transaction, number, transaction.pointee.parts[0].reply)
+        }
+    }
+
+    /// The keys that the patterns of a command name for a lent collection, by shard; nil: too many.
+    private mutating func namedKeys(
+        _ lent: [UInt8], _ context: RESPContext, _ words: RESPWords
+    ) -> [(shard: Int, keys: [[UInt8]])]? {
+        let blocks = RESPText.elements(lent)
+        guard let block = blocks.first,
+            let value = RESPText.bulk(block),
+            let elements = unsafe value.withUnsafeBytes({ bytes in
+                let (value, _) = unsafe RecordBlock.read(bytes)
+                return unsafe SortOrder.elements(
+                    value.kind, value.bytes, SortBudget(valueBytesMax: store.limits.valueBytesMax))
+            })
+        else { return [] }
+        var named: [(shard: Int, keys: [[UInt8]])] = []
+        var budget = SortBudget(valueBytesMax: store.limits.valueBytesMax)
+        var seen = Set([unsafe Array(words[1])])
+        for place in 2..<max(2, words.count - 1)
+        where unsafe words[place].isOption("by") || words[place].isOption("get") {
+            let pattern = unsafe SortPattern(words[place + 1])
+            for element in elements {
+                let key = pattern.key(for: element)
+                guard budget.spend(key?.count ?? 0) else { return nil }
+                guard let key, seen.insert(key).inserted else {
+                    continue
+                }
+                let shard = unsafe key.withUnsafeBytes {
+                    unsafe self.store.shard(of: $0, in: context.table)
+                }
+                if let at = named.firstIndex(where: { $0.shard == shard }) {
+                    named[at].keys.append(key)
+                } else {
+                    named.append((shard, [key]))
+                }
+            }
+        }
+        return named
+    }
+}

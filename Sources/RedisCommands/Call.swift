@@ -1,0 +1,193 @@
+import Buffers
+import Invariant
+public import Keyspace
+public import Storage
+public import Wire
+
+/// One command while it runs, on the shard that has its keys: its words, who sent it, and its reply.
+///
+/// A call is a handle of pointers. It owns nothing, and is valid only until the shard goes on.
+///
+/// What a plain GET or SET needs is inlinable, and passes no `Call` to a function that is not. So
+/// the shard keeps those two calls in registers.
+@safe public struct Call {
+    public let facts: CommandFacts
+    @usableFromInline var words: RESPWords
+    @usableFromInline var context: RESPContext
+    /// Where this command's reply begins in `out`.
+    @usableFromInline let replyStart: Int
+    @usableFromInline let outPlace: UnsafeMutablePointer<RESPWriter>
+    @usableFromInline let storePlace: UnsafeMutablePointer<Store>
+    @usableFromInline let scratchPlace: UnsafeMutablePointer<CommandScratch>
+
+    @inlinable @inline(__always)
+    public init(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ store: UnsafeMutablePointer<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>,
+        into out: UnsafeMutablePointer<RESPWriter>
+    ) {
+        self.facts = facts
+        self.words = words
+        self.context = context
+        replyStart = unsafe out.pointee.count
+        unsafe outPlace = out
+        unsafe storePlace = store
+        unsafe scratchPlace = scratch
+    }
+
+    /// A call that is only asked about, as by `effortUs`. What it writes as a reply is dropped.
+    public init(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ store: UnsafeMutablePointer<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>
+    ) {
+        let dropped = unsafe scratch.pointee.dropped
+        unsafe dropped.pointee.removeAll()
+        unsafe self.init(facts, words, context, store, scratch, into: dropped)
+    }
+
+    @inlinable var out: RESPWriter {
+        @inline(__always) unsafeAddress { unsafe UnsafePointer(outPlace) }
+        @inline(__always) nonmutating unsafeMutableAddress { unsafe outPlace }
+    }
+
+    @inlinable var store: Store {
+        @inline(__always) unsafeAddress { unsafe UnsafePointer(storePlace) }
+        @inline(__always) nonmutating unsafeMutableAddress { unsafe storePlace }
+    }
+
+    @inlinable var scratch: CommandScratch {
+        @inline(__always) unsafeAddress { unsafe UnsafePointer(scratchPlace) }
+        @inline(__always) nonmutating unsafeMutableAddress { unsafe scratchPlace }
+    }
+
+    /// The same call with other words.
+    func with(_ words: RESPWords) -> Call {
+        var other = self
+        other.words = words
+        return other
+    }
+
+    /// The same call in another database.
+    func inTable(_ table: TableNumber) -> Call {
+        var other = self
+        other.context.table = table
+        return other
+    }
+
+    // MARK: Reading
+
+    public enum Found {
+        case record(Record)
+        case missing
+        /// The error has been written.
+        case refused
+    }
+
+    /// The key's record, if the client may read it.
+    @inlinable @inline(__always)
+    public func look(_ key: UnsafeRawBufferPointer) -> Found {
+        guard
+            let record = unsafe store.keyspace.get(
+                Key(context.table, key, store.keyspace.hashing), at: store.wallMs)
+        else {
+            store.counts.misses &+= 1
+            if unsafe store.reading(context.table, context.asker).admits(key) { return .missing }
+            out.error(RedisError.noPermission)
+            return .refused
+        }
+        if !store.shows(record, to: context.asker) {
+            out.error(RedisError.noPermission)
+            return .refused
+        }
+        store.counts.hits &+= 1
+        // A reply that reveals a record must wait until the record is on disk.
+        if store.commitPoint.waitsForDisk, record.stamp > store.commitPoint.syncedStamp {
+            store.revealedWrite = store.keyspace.position
+        }
+        return .record(record)
+    }
+
+    /// Whether the client may read from the table at all; if not, the error has been written.
+    func mayReadTable() -> Bool {
+        if unsafe store.reading(context.table, context.asker).admits(prefix: noBytes) {
+            return true
+        }
+        out.error(RedisError.noPermission)
+        return false
+    }
+
+    /// The text of a string. Valid until the next change or the next text.
+    @inlinable @inline(__always)
+    func text(_ record: Record) -> UnsafeRawBufferPointer { unsafe scratch.text(record) }
+
+    /// Parses an integer. nil: the error has been written.
+    @inline(__always)
+    func integer(_ word: UnsafeRawBufferPointer) -> Int64? { unsafe out.requireInteger(word) }
+
+    var noBytes: UnsafeRawBufferPointer { unsafe UnsafeRawBufferPointer(start: nil, count: 0) }
+
+    // MARK: Writing
+
+    /// A command for the store, on behalf of the client.
+    @inlinable @inline(__always)
+    func command(
+        _ kind: Command.Kind, _ key: UnsafeRawBufferPointer, value: Value = .none,
+        expiry: Expiry = .never, condition: Condition = .none
+    ) -> Command {
+        let reach = unsafe store.writing(context.table, context.asker).reach(at: key)
+        return unsafe Command(
+            kind, Key(context.table, key, store.keyspace.hashing), by: context.asker.author,
+            reach: reach, value: value, expiry: expiry, condition: condition)
+    }
+
+    /// Changes a record, announces the event, and holds the reply back until the change is durable.
+    /// False: the write was refused, and the error has replaced the reply so far.
+    @inlinable @inline(__always) @discardableResult
+    func write(_ command: borrowing Command, event: KeyEvent?) -> Bool {
+        outcome(ofWriting: command, event: event) != nil
+    }
+
+    /// `write`, for a command whose reply depends on what happened. nil: the write was refused.
+    @inlinable @inline(__always)
+    func outcome(ofWriting command: borrowing Command, event: KeyEvent?) -> Reply? {
+        let reply = store.change(command)
+        switch reply.status {
+        case .created, .updated, .deleted:
+            store.revealedWrite = reply.position
+            if let event { unsafe store.note(event, command.key.bytes, in: context.table) }
+        case .found, .missing, .conditionFailed: break
+        default:
+            refuse(reply.status)
+            return nil
+        }
+        return reply
+    }
+
+    /// Replaces the reply so far with the reason for a refused write.
+    @inlinable @inline(__always)
+    func refuse(_ status: Reply.Status) {
+        out.replace(
+            from: replyStart, withError: RedisError.refusal(status, isInCluster: store.isInCluster))
+    }
+
+    /// Announces a further event of a write, such as the deletion of a list that became empty.
+    func note(_ event: KeyEvent, _ key: UnsafeRawBufferPointer) {
+        unsafe store.note(event, key, in: context.table)
+    }
+
+    /// Whether the target of a write exists. A key that the client may not write counts as absent,
+    /// so that the write is refused alike in both cases.
+    func isThere(_ key: UnsafeRawBufferPointer) -> Bool {
+        guard unsafe store.writing(context.table, context.asker).admits(key) else { return false }
+        let key = unsafe Key(context.table, key, store.keyspace.hashing)
+        return store.keyspace.get(key, at: store.wallMs) != nil
+    }
+
+    func mayOverwrite(_ key: UnsafeRawBufferPointer) -> Bool {
+        guard
+            let record = unsafe store.keyspace.get(
+                Key(context.table, key, store.keyspace.hashing), at: store.wallMs)
+        else { return unsafe store.writing(context.table, context.asker).admits(key) }
+        return store.writing(context.table, context.asker).covers(record)
+    }
+}

@@ -1,0 +1,146 @@
+import Keyspace
+import Wire
+
+/// The progress of a command that iterates over the members of collections. There may be millions
+/// of members, so the command can pause after any of them. It continues as long as the collections
+/// are unchanged.
+public struct MembersWalk {
+    /// A step ends once its members have this many bytes.
+    static let stepBytesMax = 256 * 1024
+    /// A step that counts bytes visits at most this many members, because `each` cannot stop early.
+    private static let measuredMembersMax = 1024
+
+    /// How many members the command may still visit before the next pause.
+    var steps = Int.max
+    /// The command runs in several steps, with pauses between them.
+    var isSliced = false
+    /// A step ends early if its members are long, so that the caller can count their copies.
+    var limitsBytes = false
+    var hasBegun = false
+    /// The result is complete in `CommandScratch.members`. It is still to be stored, or written as the
+    /// reply.
+    public var isGathered = false
+    /// False: the command pauses before it stores its result.
+    var mayStore = true
+    public var combination: Combination?
+    /// ZRANGE and its variants: the range and the options, which only the first step parses.
+    var range: (ranks: Range<Int>, isReversed: Bool, withScores: Bool)?
+    /// The reply's head is written.
+    var isWriting = false
+    /// How many members the reply has so far, or how many were removed; and where the reply begins.
+    var found = 0
+    var replyStart = 0
+    /// The ranks of the members that are still to be removed.
+    var removed = 0..<0
+    /// The command has begun to write its key. From now on, changes to its other keys do not
+    /// matter.
+    public var isChanging = false
+    /// COPY: the options, which only the first step parses.
+    var copyOptions: CopyOptions?
+    /// COPY and RENAME: the position up to which a list has been copied.
+    var cursor = ListCursor(place: 0, index: 0)
+    /// COPY and RENAME: when the source expires; 0 if it does not.
+    var sourceExpiresAt: Int64 = 0
+    /// The index of the current collection, and how many of its members have been visited.
+    private var source = 0
+    private var passed = 0
+
+    public init() {}
+
+    /// Passes the next members in a range of ranks to `body`. True: these were the last.
+    mutating func next(
+        _ ranks: Range<Int>, of members: Members, isReversed: Bool = false,
+        toBytes bytesMax: Int = stepBytesMax, _ body: (Member) -> Void
+    ) -> Bool {
+        guard limitsBytes, members.bytes > bytesMax else {
+            let (part, isLast) = next(ranks, isReversed: isReversed)
+            members.each(part, isReversed: isReversed, body)
+            return isLast
+        }
+        steps = min(steps, Self.measuredMembersMax)
+        let (count, bytes) = lookAhead(
+            ranks, of: members, isReversed: isReversed, toBytes: bytesMax, body)
+        if bytes >= bytesMax { steps = count }
+        return next(ranks, isReversed: isReversed).isLast
+    }
+
+    /// Lowers `steps`, so that the next part of the range ends with the member that reaches
+    /// `bytesMax`.
+    mutating func limitSteps(_ ranks: Range<Int>, of members: Members, toBytes bytesMax: Int) {
+        let count = lookAhead(ranks, of: members, isReversed: false, toBytes: bytesMax) { _ in }
+            .count
+        steps = max(1, count)
+    }
+
+    /// Passes the next members to `body` until one reaches `bytesMax`. The walk does not advance.
+    private func lookAhead(
+        _ ranks: Range<Int>, of members: Members, isReversed: Bool, toBytes bytesMax: Int,
+        _ body: (Member) -> Void
+    ) -> (count: Int, bytes: Int) {
+        var ahead = self
+        var (count, bytes) = (0, 0)
+        members.each(ahead.next(ranks, isReversed: isReversed).part, isReversed: isReversed) {
+            guard bytes < bytesMax else { return }
+            count += 1
+            bytes += unsafe $0.name.count + $0.value.count
+            body($0)
+        }
+        return (count, bytes)
+    }
+
+    /// The next part of a range of ranks, and whether it is the last.
+    mutating func next(_ ranks: Range<Int>, isReversed: Bool = false) -> (
+        part: Range<Int>, isLast: Bool
+    ) {
+        let count = min(steps, ranks.count - passed)
+        let first = isReversed ? ranks.upperBound - passed - count : ranks.lowerBound + passed
+        steps -= count
+        passed += count
+        let isLast = passed == ranks.count
+        if isLast { passed = 0 }
+        return (first..<(first + count), isLast)
+    }
+
+    /// Passes the next members of several collections to `body`, one collection after another, with
+    /// the collection's index. True: these were the last.
+    mutating func next(of sources: [Members], _ body: (Int, Member) -> Void) -> Bool {
+        var bytes = 0
+        while source < sources.count {
+            if limitsBytes, bytes >= Self.stepBytesMax { return false }
+            let number = source
+            let members = sources[number]
+            let isLast = next(0..<members.count, of: members) { member in
+                bytes += unsafe member.name.count
+                body(number, member)
+            }
+            guard isLast else { return false }
+            source += 1
+        }
+        source = 0
+        return true
+    }
+}
+
+extension Call {
+    /// Runs HGETALL, HKEYS, HVALS and SMEMBERS.
+    func readAll(_ walk: inout MembersWalk) -> Bool {
+        let kind: ValueKind = facts.command == .smembers ? .set : .hash
+        guard let members = unsafe lookMembers(words[1], kind) else {
+            return true
+        }
+        if !walk.isWriting {
+            walk.isWriting = true
+            switch facts.command {
+            case .smembers: out.set(members.count)
+            case .hgetall: out.map(members.count)
+            default: out.array(members.count)
+            }
+        }
+        let hasNames = facts.command != .hvals
+        let hasValues = facts.command == .hvals || facts.command == .hgetall
+        return walk.next(0..<members.count, of: members) { member in
+            if hasNames { unsafe out.bulk(member.name) }
+            if hasValues { unsafe out.bulk(member.value) }
+        }
+    }
+}

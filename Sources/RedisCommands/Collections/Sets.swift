@@ -1,0 +1,87 @@
+import Keyspace
+import Storage
+import Wire
+
+/// Set commands, as in Redis.
+extension Call {
+    func readSet() {
+        guard let members = unsafe lookMembers(words[1], .set) else { return }
+        switch facts.command {
+        case .scard: out.integer(members.count)
+        case .sismember: out.boolean(unsafe members.contains(words[2]))
+        default:
+            out.array(words.count - 2)
+            for place in 2..<words.count { out.boolean(unsafe members.contains(words[place])) }
+        }
+    }
+
+    func addMembers() {
+        guard let members = unsafe lookMembers(words[1], .set) else { return }
+        let before = members.count
+        var edits = unsafe MemberEdits(in: editsRoom(from: 2))
+        for place in 2..<words.count where unsafe !members.contains(words[place]) {
+            unsafe edits.put(words[place])
+        }
+        guard edits.count > 0 else {
+            return unsafe replyUnchanged(words[1])
+        }
+        guard let after = unsafe edit(words[1], .set, edits, .sadd) else { return }
+        out.integer(after - before)
+    }
+
+    func popMembers() {
+        guard words.count <= 3 else { return out.error(RedisError.syntax) }
+        var wanted: Int64? = nil
+        if words.count == 3 {
+            guard let number = unsafe RESPNumber.integer(words[2]), number >= 0 else {
+                return out.error("ERR value is out of range, must be positive")
+            }
+            wanted = number
+        }
+        guard let members = unsafe lookMembers(words[1], .set) else { return }
+        guard !members.isEmpty, wanted != 0 else {
+            return wanted == nil ? out.null() : out.set(0)
+        }
+        let count = Int(min(wanted ?? 1, Int64(members.count)))
+        let ranks = Self.randomRanks(count, of: members.count)
+        var bytes = 0
+        for rank in ranks {
+            bytes += unsafe MemberEdits.bytesMax(name: members.member(at: rank).name.count)
+        }
+        guard ensureRoomToCopy(bytes) else { return }
+        if wanted != nil { out.set(count) }
+        var edits = unsafe MemberEdits(in: editsRoom(bytes))
+        for rank in ranks {
+            let name = unsafe members.member(at: rank).name
+            unsafe out.bulk(name)
+            unsafe edits.remove(name)
+        }
+        unsafe edit(words[1], .set, edits, .spop)
+    }
+
+    func moveMember() {
+        guard let source = unsafe lookMembers(words[1], .set) else { return }
+        guard !source.isEmpty else { return out.integer(0) }
+        guard let target = unsafe lookMembers(words[2], .set) else { return }
+        guard unsafe source.contains(words[3]) else { return out.integer(0) }
+        if unsafe words[1].isSame(as: words[2]) { return out.integer(1) }
+        guard unsafe mayOverwrite(words[1]), unsafe mayOverwrite(words[2]) else {
+            return out.error(RedisError.noPermission)
+        }
+        guard store.hasLogRoom(changes: 2, valueBytes: unsafe words[3].count * 2) else {
+            return refuse(.unwritable)
+        }
+        let isThere = unsafe target.contains(words[3])
+        // Add the member to the target first, so that it is not lost if memory runs out.
+        if !isThere {
+            var addition = unsafe MemberEdits(in: editsRoom(from: 3))
+            unsafe addition.put(words[3])
+            guard unsafe edit(words[2], .set, addition, .sadd) != nil else { return }
+        }
+        var removal = unsafe MemberEdits(in: editsRoom(from: 3))
+        unsafe removal.remove(words[3])
+        if unsafe edit(words[1], .set, removal, .srem) != nil {
+            out.integer(1)
+        }
+    }
+}

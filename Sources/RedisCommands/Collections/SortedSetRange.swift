@@ -1,0 +1,136 @@
+import Keyspace
+import Wire
+
+/// The part of a sorted set that a command selects: by rank, by score, or by name where all scores
+/// are the same. Each kind becomes a range of ranks.
+@safe struct SortedSetRange {
+    enum Kind { case rank, score, name }
+
+    /// A score bound, and whether it is exclusive.
+    struct ScoreEnd {
+        var score: Double
+        var isLeftOut: Bool
+
+        /// `1.5`, `(1.5`, `-inf`.
+        init?(_ word: UnsafeRawBufferPointer) {
+            isLeftOut = unsafe word.first == UInt8(ascii: "(")
+            let number = unsafe isLeftOut ? word.dropFirst(word, 1) : word
+            guard number.count > 0 else {
+                // C parses an empty string as zero.
+                score = 0
+                return
+            }
+            guard let score = unsafe RESPNumber.double(number) else { return nil }
+            self.score = score
+        }
+    }
+
+    /// A lexical bound: a name, before all names, or after all names.
+    @safe enum NameEnd {
+        case first, last
+        case name(UnsafeRawBufferPointer, isLeftOut: Bool)
+
+        /// `[a`, `(a`, `-`, `+`.
+        init?(_ word: UnsafeRawBufferPointer) {
+            guard word.count > 0 else { return nil }
+            switch unsafe word[0] {
+            case UInt8(ascii: "-") where word.count == 1: self = .first
+            case UInt8(ascii: "+") where word.count == 1: self = .last
+            case UInt8(ascii: "["): self = unsafe .name(word.dropFirst(word, 1), isLeftOut: false)
+            case UInt8(ascii: "("): self = unsafe .name(word.dropFirst(word, 1), isLeftOut: true)
+            default: return nil
+            }
+        }
+    }
+
+    enum Ends {
+        case ranks(Int64, Int64)
+        case scores(ScoreEnd, ScoreEnd)
+        case names(NameEnd, NameEnd)
+    }
+
+    var ends: Ends
+    var isReversed = false
+    var offset: Int64 = 0
+    /// The most members to select; negative: no limit.
+    var limit: Int64 = -1
+
+    /// nil: the words are not valid bounds of this kind.
+    init?(
+        _ kind: Kind, _ first: UnsafeRawBufferPointer, _ last: UnsafeRawBufferPointer
+    ) {
+        switch kind {
+        case .rank:
+            guard let first = unsafe RESPNumber.integer(first),
+                let last = unsafe RESPNumber.integer(last)
+            else { return nil }
+            ends = .ranks(first, last)
+        case .score:
+            guard let first = unsafe ScoreEnd(first), let last = unsafe ScoreEnd(last) else {
+                return nil
+            }
+            ends = .scores(first, last)
+        case .name:
+            guard let first = unsafe NameEnd(first), let last = unsafe NameEnd(last) else {
+                return nil
+            }
+            ends = .names(first, last)
+        }
+    }
+
+    /// The ranks that the range covers, counted from the lowest score.
+    func ranks(in members: Members) -> Range<Int> {
+        let count = members.count
+        guard count > 0 else { return 0..<0 }
+        var low: Int
+        var high: Int
+        switch ends {
+        case .ranks(let first, let last):
+            let start = max(0, first < 0 ? Int64(count) &+ first : first)
+            let end = min(Int64(count) - 1, last < 0 ? Int64(count) &+ last : last)
+            guard start <= end, start < count else { return 0..<0 }
+            (low, high) = (Int(start), Int(end) + 1)
+            if isReversed { (low, high) = (count - high, count - low) }
+        case .scores(let min, let max):
+            low = members.count(before: min.score, orAt: min.isLeftOut)
+            high = members.count(before: max.score, orAt: !max.isLeftOut)
+        case .names(let min, let max):
+            low = Self.count(before: min, in: members, isUpper: false)
+            high = Self.count(before: max, in: members, isUpper: true)
+        }
+        guard low < high else { return 0..<0 }
+        if offset != 0 || limit >= 0 {
+            // A negative offset skips all.
+            let skipped = offset < 0 ? high - low : Int(min(offset, Int64(high - low)))
+            let left = high - low - skipped
+            let taken = limit < 0 ? left : Int(min(limit, Int64(left)))
+            if isReversed {
+                high -= skipped
+                low = high - taken
+            } else {
+                low += skipped
+                high = low + taken
+            }
+        }
+        return low..<high
+    }
+
+    private static func count(before end: NameEnd, in members: Members, isUpper: Bool) -> Int {
+        switch end {
+        case .first: return 0
+        case .last: return members.count
+        case .name(let name, let isLeftOut):
+            return unsafe members.count(before: name, orAt: isUpper != isLeftOut)
+        }
+    }
+}
+
+extension UnsafeRawBufferPointer {
+    /// The bytes after the first `count`.
+    @inline(__always)
+    fileprivate func dropFirst(_ word: UnsafeRawBufferPointer, _ count: Int)
+        -> UnsafeRawBufferPointer
+    {
+        unsafe UnsafeRawBufferPointer(rebasing: word[count...])
+    }
+}

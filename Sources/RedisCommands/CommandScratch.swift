@@ -1,0 +1,58 @@
+import Buffers
+import Glibc
+public import Keyspace
+public import Machine
+public import Wire
+
+/// What the commands of one shard reuse, and what they tell the shard besides their replies.
+@safe public struct CommandScratch: ~Copyable {
+    /// A buffer to build a value in, outside the arena.
+    var value = ScratchBuffer()
+    /// A buffer for the text of a value that is stored in another form.
+    private var decoded = ScratchBuffer()
+    /// A buffer to build a collection in, before it is stored or sent as a reply.
+    public var members = MemberBuffer()
+    /// Copies of other shards' records that the current command reads.
+    public var lent: LentRecords? = nil
+    /// Whether the current command may block, and what it waits for.
+    public var mayWait = false
+    public var waits: (kind: ValueKind, ms: UInt64)? = nil
+    /// The commands of a MULTI are running.
+    public var isInTransaction = false
+    /// A command did much more work than its words and its reply show. The shard resets this.
+    public var hasWorkedLong = false
+    /// Takes the replies that nobody reads.
+    let dropped = UnsafeMutablePointer<RESPWriter>.allocate(capacity: 1)
+    let lookup: CommandLookup
+    let tunables: Guarded<Tunables>
+
+    public init(lookup: CommandLookup, tunables: Guarded<Tunables>) {
+        self.lookup = lookup
+        self.tunables = tunables
+        unsafe dropped.initialize(to: RESPWriter(capacity: 256))
+    }
+
+    deinit {
+        unsafe dropped.deinitialize(count: 1)
+        unsafe dropped.deallocate()
+    }
+
+    @inlinable @inline(__always)
+    mutating func text(_ record: Record) -> UnsafeRawBufferPointer {
+        if record.kind != .json { return unsafe record.value }
+        return unsafe jsonText(record.value)
+    }
+
+    /// A JSON string becomes its decoded characters. Other JSON stays as it is.
+    @usableFromInline @inline(never)
+    mutating func jsonText(_ value: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
+        guard value.count >= 2, unsafe value[0] == UInt8(ascii: "\"") else { return unsafe value }
+        if value.count > ReplyMemory.copiedBytesMax { hasWorkedLong = true }
+        let inner = unsafe UnsafeRawBufferPointer(rebasing: value[1..<(value.count - 1)])
+        let backslash = unsafe memchr(inner.baseAddress.unsafelyUnwrapped, 0x5C, inner.count)
+        if unsafe backslash == nil { return unsafe inner }
+        let room = unsafe decoded.take(JSONString.decodedCountMax(value))
+        let count = unsafe JSONString.decode(value, into: room) ?? 0
+        return unsafe UnsafeRawBufferPointer(rebasing: room[..<count])
+    }
+}

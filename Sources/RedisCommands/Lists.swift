@@ -1,0 +1,192 @@
+import Buffers
+import Keyspace
+import Storage
+import Wire
+
+/// List commands, as in Redis.
+extension Call {
+    // MARK: Finding
+
+    /// The key's list, or an empty one if the key does not exist. nil: the error has been written.
+    func lookList(_ key: UnsafeRawBufferPointer) -> ListForm? {
+        switch unsafe look(key) {
+        case .refused: return nil
+        case .missing: return unsafe ListForm(UnsafeRawBufferPointer(start: nil, count: 0))
+        case .record(let record):
+            guard record.kind == .list else {
+                out.error(RedisError.wrongType)
+                return nil
+            }
+            return unsafe ListForm(record.value)
+        }
+    }
+
+    func lookList() -> ListForm? {
+        unsafe lookList(words[1])
+    }
+
+    /// The ends and the timeout of LMOVE, RPOPLPUSH and their blocking forms. nil: the error has been
+    /// written.
+    public func elementMove() -> (fromFront: Bool, toFront: Bool, waitsMs: UInt64?)? {
+        var (fromFront, toFront) = (false, true)
+        if facts.command == .lmove || facts.command == .blmove {
+            guard
+                (3...4).allSatisfy({
+                    unsafe words[$0].isOption("left") || words[$0].isOption("right")
+                })
+            else {
+                out.error(RedisError.syntax)
+                return nil
+            }
+            (fromFront, toFront) = unsafe (words[3].isOption("left"), words[4].isOption("left"))
+        }
+        guard facts.flags.contains(.blocking) else { return (fromFront, toFront, nil) }
+        return unsafe timeoutMs(words[words.count - 1]).map { (fromFront, toFront, $0) }
+    }
+
+    // MARK: Changing
+
+    @discardableResult
+    func splice(
+        _ key: UnsafeRawBufferPointer, _ splice: ListSplice, _ event: KeyEvent, isLast: Bool = false
+    ) -> Bool {
+        var command = unsafe command(.splice, key)
+        command.splice = splice
+        guard write(command, event: event) else { return false }
+        if isLast { unsafe note(.del, key) }
+        return true
+    }
+
+    /// Encodes an element in a buffer outside the arena.
+    func encoded(_ element: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
+        let bytes = ListForm.elementBytes(element.count)
+        let room = unsafe scratch.value.take(bytes)
+        unsafe ListForm.write(element, to: room, at: 0)
+        return UnsafeRawBufferPointer(room)
+    }
+
+    func push(atFront: Bool, onlyExisting: Bool) {
+        guard let list = lookList() else { return }
+        if onlyExisting, list.count == 0 { return out.integer(0) }
+        let count = list.count + words.count - 2
+        var bytes = 0
+        for place in 2..<words.count { bytes += unsafe ListForm.elementBytes(words[place].count) }
+        let room = unsafe scratch.value.take(bytes)
+        var at = 0
+        for number in 2..<words.count {
+            // The element that is pushed to the front last comes first.
+            let place = atFront ? words.count + 1 - number : number
+            at += unsafe ListForm.write(words[place], to: room, at: at)
+        }
+        let change = unsafe ListSplice(
+            place: atFront ? 0 : list.used, removed: 0, inserted: UnsafeRawBufferPointer(room),
+            countChange: words.count - 2)
+        if unsafe splice(words[1], change, atFront ? .lpush : .rpush) {
+            out.integer(count)
+        }
+    }
+
+    func pop(fromFront: Bool) {
+        guard words.count <= 3 else { return out.wrongArity(facts.command) }
+        var wanted: Int64? = nil
+        if words.count == 3 {
+            guard let number = unsafe RESPNumber.integer(words[2]), number >= 0 else {
+                return out.error("ERR value is out of range, must be positive")
+            }
+            wanted = number
+        }
+        guard let list = lookList() else { return }
+        guard list.count > 0 else {
+            if wanted != nil { out.nullArray() } else { out.null() }
+            return
+        }
+        if wanted == 0 { return out.array(0) }
+        let taken = Int(min(wanted ?? 1, Int64(list.count)))
+        if wanted != nil { out.array(taken) }
+        unsafe popIntoReply(taken, from: list, words[1], fromFront: fromFront)
+    }
+
+    func moveElement() {
+        guard let (fromFront, toFront, waitsMs) = elementMove(), let source = lookList() else {
+            return
+        }
+        guard source.count > 0 else { return waitOrNothing(waitsMs, .list, isArray: false) }
+        let isSame = unsafe words[1].isSame(as: words[2])
+        guard let target = unsafe lookList(words[2]) else { return }
+        guard unsafe isSame || mayOverwrite(words[2]),
+            unsafe mayOverwrite(words[1])
+        else { return out.error(RedisError.noPermission) }
+        let place = fromFront ? 0 : source.place(before: source.used)
+        let (bytes, next) = unsafe source.element(at: place)
+        guard store.hasLogRoom(changes: 2, valueBytes: bytes.count * 2) else {
+            return refuse(.unwritable)
+        }
+        let element = unsafe encoded(bytes)
+        unsafe out.bulk(bytes)
+        let removal = unsafe ListSplice(
+            place: place, removed: next - place, inserted: noBytes, countChange: -1)
+        if isSame {
+            guard source.count > 1, fromFront != toFront else { return }
+            unsafe rotate(words[1], source, removal, element, toFront)
+            return
+        }
+        let addition = unsafe ListSplice(
+            place: toFront ? 0 : target.used, removed: 0, inserted: element, countChange: 1)
+        let isLast = source.count == 1
+        guard unsafe splice(words[2], addition, toFront ? .lpush : .rpush) else { return }
+        unsafe splice(words[1], removal, fromFront ? .lpop : .rpop, isLast: isLast)
+    }
+
+    /// Moves an element from one end of its list to the other.
+    private func rotate(
+        _ key: UnsafeRawBufferPointer, _ list: ListForm, _ removal: ListSplice,
+        _ element: UnsafeRawBufferPointer, _ toFront: Bool
+    ) {
+        let left = list.used - removal.removed
+        guard unsafe splice(key, removal, toFront ? .rpop : .lpop) else { return }
+        let addition = unsafe ListSplice(
+            place: toFront ? 0 : left, removed: 0, inserted: element, countChange: 1)
+        var command = unsafe command(.splice, key)
+        command.splice = addition
+        command.isSequel = true
+        write(command, event: toFront ? .lpush : .rpush)
+    }
+
+    // MARK: Reading
+
+    func listRange() {
+        guard let (list, range) = rangeOfList() else { return }
+        var place = list.place(of: range.lowerBound)
+        if list.used > ReplyMemory.inlineBytesMax {
+            let end = list.place(of: range.upperBound)
+            if end - place > ReplyMemory.inlineBytesMax {
+                out.array(range.count)
+                _ = longRange(list, place..<end, from: replyStart)
+                return
+            }
+        }
+        out.array(range.count)
+        for _ in range {
+            let (bytes, next) = unsafe list.element(at: place)
+            unsafe out.bulk(bytes)
+            place = next
+        }
+    }
+
+    /// The list that LRANGE names, and the indexes of the elements it asks for. nil: the reply has
+    /// been written.
+    func rangeOfList() -> (list: ListForm, range: Range<Int>)? {
+        guard let first = unsafe integer(words[2]),
+            let last = unsafe integer(words[3]),
+            let list = lookList()
+        else { return nil }
+        let count = Int64(list.count)
+        let start = max(0, first < 0 ? count + first : first)
+        let stop = min(count - 1, last < 0 ? count + last : last)
+        guard start <= stop, start < count else {
+            out.array(0)
+            return nil
+        }
+        return (list, Int(start)..<(Int(stop) + 1))
+    }
+}

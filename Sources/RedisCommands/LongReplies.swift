@@ -1,0 +1,89 @@
+import Buffers
+public import Keyspace
+public import Storage
+public import Wire
+
+/// Long replies: values are sent by reference, and the writer counts all other text. If client
+/// memory is full, only the current command fails, with `-OOM`.
+extension Call {
+    /// Writes list elements to a reply whose head is written. They are copied in their stored form,
+    /// and become text as the client reads them. False: client memory is full, and the reply is an
+    /// error.
+    func longRange(_ list: ListForm, _ places: Range<Int>, from start: Int) -> Bool {
+        store.replyMemory.dropUnusedTexts(for: places.count)
+        let elements = SharedBytes.make(
+            places.count, .elements, countedIn: store.replyMemory.client
+        ) {
+            unsafe list.copy(
+                places,
+                to: UnsafeMutableRawBufferPointer(
+                    start: $0.reserve(places.count), count: places.count))
+        }
+        guard let elements else {
+            store.replyMemory.callForRoom()
+            out.replace(from: start, withError: RedisError.outOfRoom)
+            return false
+        }
+        out.insert(elements, 0..<elements.count)
+        return true
+    }
+
+    /// Checks client memory before a command takes several members out of the store, or copies them
+    /// outside its reply. One value of `--max-value` is always allowed. False: the reply is now an error.
+    func ensureRoomToCopy(_ bytes: Int) -> Bool {
+        guard bytes > store.limits.valueBytesMax + ReplyMemory.copiedBytesMax else { return true }
+        store.replyMemory.dropUnusedTexts(for: bytes)
+        if store.replyMemory.client.hasRoom(bytes) { return true }
+        store.replyMemory.callForRoom()
+        out.replace(from: replyStart, withError: RedisError.outOfRoom)
+        return false
+    }
+
+    /// The same check for the names of the members in `ranks`.
+    func ensureRoomToCopy(_ ranks: Range<Int>, of members: Members) -> Bool {
+        guard ranks.count > 1, members.bytes > store.limits.valueBytesMax else { return true }
+        var bytes = 0
+        members.each(ranks) { bytes += unsafe $0.name.count }
+        return ensureRoomToCopy(bytes)
+    }
+}
+
+extension CommandScratch {
+    /// How many values the collected replies may refer to. Further values are copied.
+    private static var insertsMax: Int { 1024 }
+
+    /// Writes a long value as the reply. False: client memory is full, and the error has been
+    /// written.
+    @usableFromInline
+    mutating func writeLong(_ record: Record, of store: inout Store, to out: inout RESPWriter)
+        -> Bool
+    {
+        guard out.inserts.count < Self.insertsMax else {
+            guard store.replyMemory.client.hasRoom(record.valueCount) else {
+                out.error(RedisError.outOfRoom)
+                return false
+            }
+            unsafe out.bulk(text(record))
+            return true
+        }
+        let name = unsafe SharedTexts.Name(
+            form: .bulk, table: record.table,
+            hash: store.keyspace.hashing.hash(record.table, record.key),
+            stamp: record.stamp.rawValue)
+        var value = store.replyMemory.texts.find(name)
+        if value == nil {
+            let text = unsafe text(record)
+            value = store.replyMemory.sharedText(name, count: text.count + 2) { writer in
+                unsafe writer.write(text)
+                writer.writeLineEnd()
+            }
+        }
+        guard let value else {
+            out.error(RedisError.outOfRoom)
+            return false
+        }
+        out.beginBulk(value.count - 2)
+        out.insert(value, 0..<value.count)
+        return true
+    }
+}

@@ -1,0 +1,134 @@
+import Invariant
+public import Keyspace
+public import Storage
+import Wire
+
+/// One shard's part in a command that several shards execute together.
+extension Call {
+    /// Executes a step that a coordinator asks for, other than a whole command.
+    public func runStep() {
+        switch context.step {
+        case .stamp:
+            guard let stamp = unsafe store.stamp(words[1], context.table, for: context.asker) else {
+                return out.error(RedisError.noPermission)
+            }
+            out.bulk("\(stamp)")
+        case .check, .allow:
+            for place in stride(from: 1, to: words.count, by: Int(facts.keyStep)) {
+                if facts.command == .msetnx, unsafe isThere(words[place]) {
+                    return out.integer(0)
+                }
+                guard unsafe mayOverwrite(words[place]) else {
+                    return out.error(RedisError.noPermission)
+                }
+            }
+            if context.step == .allow { return out.ok() }
+            var bytes = Store.logBytes(changes: (words.count - 1) / Int(facts.keyStep))
+            for place in 1..<words.count { bytes += unsafe words[place].count }
+            guard store.keepLogRoom(bytes, for: context.transaction) else {
+                return refuse(.unwritable)
+            }
+            out.ok()
+        case .lend: lend()
+        case .dump:
+            let found = unsafe look(words[1])
+            if case .refused = found { return }
+            guard case .record(let record) = found else { return out.null() }
+            if facts.command != .copy {
+                guard unsafe mayOverwrite(words[1]) else {
+                    return out.error(RedisError.noPermission)
+                }
+                guard store.keepLogRoom(Store.logBytes(changes: 1), for: context.transaction) else {
+                    return refuse(.unwritable)
+                }
+            }
+            writeBlock(record)
+        case .restore:
+            if unsafe words[3][0] == UInt8(ascii: "0"),
+                unsafe isThere(words[1])
+            {
+                return out.integer(0)
+            }
+            let block = unsafe words[2]
+            let (value, expiresAt) = unsafe RecordBlock.read(block)
+            let command = unsafe command(
+                .put, words[1], value: value, expiry: expiresAt == 0 ? .never : .at(expiresAt))
+            let event: KeyEvent =
+                switch facts.command {
+                case .copy: .copyTo
+                case .move: .moveTo
+                default: .renameTo
+                }
+            if write(command, event: event) { out.integer(1) }
+        default: invariant(false, "a step that needs the shard was given to a call")
+        }
+    }
+
+    /// Replies with the record of each key as a block, or with null for a missing key.
+    private func lend() {
+        var bytes = 0
+        out.array(words.count - 1)
+        for place in 1..<words.count {
+            let before = out.count
+            switch unsafe look(words[place]) {
+            case .refused:
+                // Drop the earlier output, so that the reply is only the error.
+                return out.remove(from: replyStart, to: before)
+            case .missing: out.null()
+            case .record(let record):
+                bytes += unsafe record.written.count
+                guard ensureRoomToCopy(bytes) else { return }
+                writeBlock(record)
+            }
+        }
+    }
+
+    private func writeBlock(_ record: Record) {
+        let count = unsafe RecordBlock.headBytes + record.written.count
+        out.beginBulk(count)
+        if let room = unsafe out.room(count) { unsafe RecordBlock.write(record, to: room) }
+        out.endLine()
+    }
+}
+
+extension Store {
+    /// The number that WATCH compares. It is different after every change of the key, even after
+    /// the key was created and deleted again. 0: the key does not exist. nil: the client may not
+    /// read it.
+    public mutating func stamp(
+        _ key: UnsafeRawBufferPointer, _ table: TableNumber, for asker: Asker
+    )
+        -> UInt64?
+    {
+        let access = reading(table, asker)
+        guard unsafe access.admits(key) else { return nil }
+        guard
+            let trace = unsafe keyspace.trace(
+                of: Key(table, key, keyspace.hashing), at: wallMs)
+        else { return 0 }
+        if unsafe access.covers(key, of: trace.owner) { return trace.number }
+        // For a client that could not read a deleted record, the record never existed.
+        return trace.isThere ? nil : 0
+    }
+}
+
+/// The format of a record that one shard sends to another: kind, content type, expiry, value.
+public enum RecordBlock {
+    static let headBytes = 11
+
+    static func write(_ record: Record, to room: UnsafeMutableRawBufferPointer) {
+        unsafe room.storeBytes(of: record.kind.rawValue, as: UInt8.self)
+        unsafe room.storeBytes(of: record.contentType, toByteOffset: 1, as: UInt16.self)
+        unsafe room.storeBytes(of: record.expiresAt, toByteOffset: 3, as: Int64.self)
+        unsafe UnsafeMutableRawBufferPointer(rebasing: room[headBytes...])
+            .copyMemory(from: record.written)
+    }
+
+    public static func read(_ block: UnsafeRawBufferPointer) -> (Value, expiresAt: Int64) {
+        let kind = unsafe ValueKind(rawValue: block[0]) ?? .bytes
+        let type = unsafe block.loadUnaligned(fromByteOffset: 1, as: UInt16.self)
+        let expiresAt = unsafe block.loadUnaligned(fromByteOffset: 3, as: Int64.self)
+        let value = unsafe UnsafeRawBufferPointer(rebasing: block[headBytes...])
+        return unsafe (Value(kind, value, contentType: type), expiresAt)
+    }
+}

@@ -1,0 +1,131 @@
+import Machine
+import Keyspace
+import Testing
+
+@testable import RedisCommands
+
+@Suite struct `Channels and patterns` {
+    private static let hashing = KeyHash(seed: 3)
+
+    /// Connections that hear of a channel, and by which pattern.
+    private func heard(_ channels: borrowing Channels, _ channel: String) -> [String] {
+        var found: [String] = []
+        func add(_ first: UInt32, _ word: String) {
+            var next = first
+            while next != Channels.none {
+                let connection = channels.connection(of: next)
+                if connection != Channels.none { found.append("\(connection)\(word)") }
+                next = channels.subscription(after: next)
+            }
+        }
+        Array(channel.utf8).withUnsafeBytes { bytes in
+            add(channels.firstSubscription(of: bytes), "")
+            var patterns: [UInt32] = []
+            channels.findPatterns(for: bytes, into: &patterns)
+            for number in patterns {
+                let pattern = String(decoding: channels.pattern(number), as: UTF8.self)
+                add(channels.firstSubscription(ofPattern: number), " \(pattern)")
+            }
+        }
+        return found.sorted()
+    }
+
+    private func subscribe(
+        _ channels: inout Channels, _ subscriber: UInt32, _ name: String, isPattern: Bool = false
+    ) -> Int? {
+        Array(name.utf8).withUnsafeBytes { bytes in
+            let cost = channels.cost(of: subscriber, bytes, kind: isPattern ? .pattern : .channel)
+            if cost != nil {
+                channels.subscribe(subscriber, to: bytes, kind: isPattern ? .pattern : .channel)
+            }
+            return cost
+        }
+    }
+
+    private func unsubscribe(
+        _ channels: inout Channels, _ subscriber: UInt32, _ name: String, isPattern: Bool = false
+    ) -> Int {
+        Array(name.utf8).withUnsafeBytes {
+            channels.unsubscribe(subscriber, from: $0, kind: isPattern ? .pattern : .channel)
+        }
+    }
+
+    @Test func `a message finds its channel, and the patterns that begin as it does`() {
+        var channels = Channels(hashing: Self.hashing)
+        let one = channels.addSubscriber(1)
+        let two = channels.addSubscriber(2)
+        #expect(subscribe(&channels, one, "news") != nil)
+        #expect(subscribe(&channels, one, "news") == nil)
+        #expect(subscribe(&channels, two, "news") == Channels.subscriptionBytes)
+        let long = String(repeating: "x", count: 70)
+        let patterns = channels.addSubscriber(3)
+        for pattern in ["n*", "*", "news", "new?", "old*", "\\news", long + "*"] {
+            #expect(subscribe(&channels, patterns, pattern, isPattern: true) != nil)
+        }
+        #expect(
+            heard(channels, "news") == ["1", "2", "3 *", "3 \\news", "3 n*", "3 new?", "3 news"])
+        #expect(heard(channels, long + "y") == ["3 *", "3 \\news", "3 \(long)*"])
+        #expect(heard(channels, "") == ["3 *", "3 \\news"])
+        #expect(channels.patternCount == 7)
+        #expect(channels.firstName(of: one) == Array("news".utf8))
+    }
+
+    @Test func `subscriptions come and go in any order, and give back what they took`() {
+        var channels = Channels(hashing: Self.hashing)
+        let subscribers = (0..<8).map { channels.addSubscriber(UInt32($0)) }
+        var model: Set<[Int]> = []
+        var taken = 0
+        var state: UInt64 = 9
+        func roll(_ bound: Int) -> Int {
+            state = state &* 6_364_136_223_846_793_005 &+ 1
+            return Int(state >> 33) % bound
+        }
+        for _ in 0..<6_000 {
+            let (who, name, isPattern) = (roll(8), roll(150), roll(2))
+            let text = isPattern == 1 ? "p\(name % 7)*\(name)" : "c\(name)"
+            if roll(2) == 0 {
+                let cost = subscribe(&channels, subscribers[who], text, isPattern: isPattern == 1)
+                #expect((cost != nil) == model.insert([who, name, isPattern]).inserted)
+                taken += cost ?? 0
+            } else {
+                let freed = unsubscribe(
+                    &channels, subscribers[who], text, isPattern: isPattern == 1)
+                #expect((freed > 0) == (model.remove([who, name, isPattern]) != nil))
+                taken -= freed
+            }
+        }
+        for name in 0..<150 {
+            let expected = model.filter { $0[1] == name && $0[2] == 0 }.map { "\($0[0])" }
+            #expect(heard(channels, "c\(name)").filter { !$0.contains(" ") } == expected.sorted())
+        }
+        for subscriber in subscribers { channels.leave(subscriber) }
+        #expect(heard(channels, "c1").isEmpty)
+        while channels.hasLeaving { taken -= channels.takeApart(most: 10) }
+        #expect(taken == 0 && channels.isEmpty && channels.patternCount == 0)
+    }
+}
+
+@Suite struct `Fair shares` {
+    @Test func `one address takes half, and there is always something left for the next`() {
+        var shares = FairShares(countMax: 1000)
+        func takeAll(_ network: UInt64) -> Int {
+            var count = 0
+            while shares.take(1, for: network) { count += 1 }
+            return count
+        }
+        #expect(takeAll(1) == 500)
+        #expect(takeAll(2) == 250)
+        #expect(takeAll(3) == 125)
+        #expect(takeAll(1) == 0)
+        shares.give(500, from: 1)
+        #expect(shares.count == 375)
+        #expect(takeAll(3) > 100)
+    }
+
+    @Test func `a greedy client does not shut out the others behind the same proxy`() {
+        var shares = FairShares(countMax: 1000)
+        while shares.take(1, for: 1) {}
+        while shares.take(1, for: 1, ignoresShare: true) {}
+        #expect(shares.count == 1000)
+    }
+}
