@@ -125,12 +125,16 @@ let package = Package(
             ],
             exclude: ["README.md"], swiftSettings: strict),
         .target(
+            name: "HTTPAPI",
+            dependencies: ["Invariant", "Wire", "Keyspace", "Identity", "Compression"],
+            exclude: ["README.md"], swiftSettings: strict),
+        .target(
             name: "Node",
             dependencies: [
                 "RedisCommands", "Storage",
                 "Buffers",
                 "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "TLS", "HTTP2",
-                "Cluster", "Engine", "Compression", "CConsole", "CPostgres", "CScripts",
+                "Cluster", "Engine", "Compression", "HTTPAPI", "CConsole", "CPostgres", "CScripts",
             ],
             exclude: [
                 "README.md", "Accounts/README.md", "Cluster/README.md", "Durability/README.md",
@@ -219,15 +223,22 @@ let package = Package(
             swiftSettings: testing),
         .testTarget(
             name: "IdentityTests", dependencies: ["Identity", "Wire"], swiftSettings: testing),
+        .target(
+            name: "TestBytes", dependencies: ["Wire"], path: "Tests/Support/TestBytes",
+            swiftSettings: testing),
+        .testTarget(
+            name: "HTTPAPITests", dependencies: ["HTTPAPI", "Reference", "TestBytes"],
+            swiftSettings: testing),
         .testTarget(
             name: "NodeTests",
             dependencies: [
-                "Node", "Storage", "Wire", "Keyspace", "Identity", "Machine", "Reference",
+                "Node", "Storage", "Wire", "Keyspace", "Identity", "Machine",
                 "Options", "TLS",
             ],
             swiftSettings: testing),
         .testTarget(
-            name: "StorageTests", dependencies: ["Storage", "Buffers", "Keyspace", "Identity"],
+            name: "StorageTests",
+            dependencies: ["TestBytes", "Storage", "Buffers", "Keyspace", "Identity"],
             swiftSettings: testing),
         .testTarget(
             name: "RedisCommandsTests", dependencies: ["RedisCommands", "Keyspace", "Machine"],
@@ -243,7 +254,7 @@ let package = Package(
         serverTests("HTTPServerTests", also: ["COpenSSL", "CNghttp2"]),
         serverTests("RedisServerTests"),
         serverTests("LiveServerTests"),
-        serverTests("NodeServerTests", also: ["Node"]),
+        serverTests("NodeServerTests"),
     ]
 )
 

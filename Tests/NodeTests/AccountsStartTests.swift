@@ -2,6 +2,7 @@ import Glibc
 import Identity
 import Machine
 import Options
+import TestBytes
 import Testing
 
 @testable import Node

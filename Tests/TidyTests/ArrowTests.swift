@@ -25,12 +25,13 @@ private let arrows: [String: Set<String>] = [
         "Storage", "Buffers", "Machine", "Invariant", "Wire", "Keyspace", "Journal", "CScripts",
         "Glibc", "Synchronization",
     ],
+    "HTTPAPI": ["Invariant", "Wire", "Keyspace", "Identity", "Compression"],
     "Node": [
         "RedisCommands",
         "Storage",
         "Buffers",
         "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster", "Engine",
-        "Options", "Compression", "CConsole", "CPostgres", "CScripts",
+        "Options", "Compression", "HTTPAPI", "CConsole", "CPostgres", "CScripts",
         "Glibc", "Synchronization",
     ],
     "needletail": [
@@ -48,7 +49,7 @@ private let arrows: [String: Set<String>] = [
 /// be a clock, randomness, the environment or a socket is looked for by name.
 private let pure = [
     "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster", "Options", "Simulation",
-    "Compression",
+    "Compression", "HTTPAPI",
 ]
 
 private let impure = [

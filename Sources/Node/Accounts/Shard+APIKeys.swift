@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Buffers
 import Identity
@@ -15,8 +16,6 @@ struct KeyChange {
 /// `/apikeys`: keys for programs. A key is an internal record, and works only once it is on disk.
 extension Shard {
     private static var bodyBytesMax: Int { 64 * 1024 }
-    static var noSuchKey: ErrorText { "You have no API key with this id" }
-
     /// `GET /apikeys` and `POST /apikeys`
     mutating func routeKeys(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
@@ -33,7 +32,7 @@ extension Shard {
         do throws(KeyRequest.Fault) {
             asked = try KeyRequest(body)
         } catch {
-            return replyError(line, shape, .badRequest, Self.sentence(error))
+            return replyError(line, shape, .badRequest, AccountBody.sentence(error))
         }
         if asked.scopes.contains(.admin), !principal.scopes.contains(.admin) {
             return replyError(
@@ -70,13 +69,13 @@ extension Shard {
         guard let principal = person(line, request, shape) else { return }
         let start = "/apikeys/".utf8.count
         guard let id = Identifier(request.path.extracting(start..<request.path.byteCount))
-        else { return replyError(line, shape, .notFound, Self.noSuchKey) }
+        else { return replyError(line, shape, .notFound, .noSuchAPIKey) }
         if let database = accounts.database {
             ask(database, .deleteKey(id), for: principal.user, line, shape)
             return
         }
         guard let key = accounts.keyRing.remove(id, of: principal.user) else {
-            return replyError(line, shape, .notFound, Self.noSuchKey)
+            return replyError(line, shape, .notFound, .noSuchAPIKey)
         }
         accounts.authenticator.end(key: key)
         unsafe state.pointee.wakeAll()
@@ -175,15 +174,4 @@ extension Shard {
         }
     }
 
-    private static func sentence(_ fault: KeyRequest.Fault) -> ErrorText {
-        switch fault {
-        case .notAnObject: "The body looks like {'name':'my program'}, as JSON"
-        case .unknown(let name): unknownMember(name)
-        case .name: "name is a text of 1 to 100 characters, without control characters"
-        case .scopes: "scopes is a list of read, write and admin"
-        case .expiry: "expires_in_days is a whole number from 1 to 3650"
-        case .topics:
-            "read and write are lists of topics such as alerts/*, at most 64 each and 8 KiB together"
-        }
-    }
 }

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Identity
 import Keyspace
@@ -151,77 +152,5 @@ extension Shard {
             order, asker: asker.number, nowMs: UInt64(turn.wallMs))
         if let answer { deliver(answer, to: asker) }
         storeAccounts()
-    }
-}
-
-/// Parses small request bodies whose members are flags or secrets.
-enum AccountBody {
-    /// The value of the body's only member, `name`. nil: the body has another member, or the value
-    /// is not a boolean.
-    static func flag(_ name: StaticString, in body: UnsafeRawBufferPointer) -> Bool? {
-        var members = unsafe JSONMembers(body)
-        var found: Bool?
-        while true {
-            switch members.next() {
-            case .end: return found
-            case .invalid: return nil
-            case .member(let member):
-                guard unsafe member.isNamed(name, in: body), found == nil else { return nil }
-                let value = unsafe UnsafeRawBufferPointer(rebasing: body[member.value]).bytes
-                guard value.equals("true") || value.equals("false") else { return nil }
-                found = value.equals("true")
-            }
-        }
-    }
-
-    /// `secret` and `new_secret`, decoded into `room`.
-    static func secrets(
-        in body: UnsafeRawBufferPointer, _ room: UnsafeMutableRawBufferPointer
-    ) -> (UnsafeRawBufferPointer, UnsafeRawBufferPointer)? {
-        var members = unsafe JSONMembers(body)
-        var present: Range<Int>?
-        var new: Range<Int>?
-        var used = 0
-        while true {
-            switch members.next() {
-            case .invalid: return nil
-            case .end:
-                guard let present, let new else { return nil }
-                return unsafe (
-                    UnsafeRawBufferPointer(rebasing: room[present]),
-                    UnsafeRawBufferPointer(rebasing: room[new])
-                )
-            case .member(let member):
-                let raw = unsafe UnsafeRawBufferPointer(rebasing: body[member.value])
-                let rest = unsafe UnsafeMutableRawBufferPointer(rebasing: room[used...])
-                guard unsafe JSONKind(of: raw) == .string, raw.count <= secretTextBytesMax,
-                    let count = unsafe JSONString.decode(raw, into: rest),
-                    (1...Secret.bytesMax).contains(count)
-                else { return nil }
-                let place = used..<used + count
-                used += count
-                if unsafe member.isNamed("secret", in: body), present == nil {
-                    present = place
-                } else if unsafe member.isNamed("new_secret", in: body), new == nil {
-                    new = place
-                } else {
-                    return nil
-                }
-            }
-        }
-    }
-
-    /// JSON may escape each byte of a secret as six characters.
-    static var secretTextBytesMax: Int { 6 * Secret.bytesMax + 2 }
-
-    static func number(_ text: RawSpan) -> Int? {
-        guard (1...15).contains(text.byteCount) else { return nil }
-        var number = 0
-        for place in 0..<text.byteCount {
-            let digit = unsafe text.unsafeLoad(fromByteOffset: place, as: UInt8.self) &- 0x30
-            guard digit < 10 else { return nil }
-            number = number * 10 + Int(digit)
-        }
-        return number
     }
 }

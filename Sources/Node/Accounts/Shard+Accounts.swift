@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Glibc
 import Identity
@@ -56,9 +57,6 @@ extension Shard {
         }
     }
 
-    /// A secret has at most 1,024 bytes. JSON may write each of them as six characters.
-    private static var secretTextBytesMax: Int { AccountBody.secretTextBytesMax }
-
     /// The most login answers sent at a time: about a millisecond of work.
     private static var loginsAnsweredMax: Int { 128 }
 
@@ -66,43 +64,23 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         if isLoading { return replyLoading(line, shape) }
-        let user = unsafe UnsafeRawBufferPointer(
-            rebasing: request.rawPath.dropFirst("/auth/".utf8.count))
-        if let type = unsafe request.field(.contentType), unsafe !Self.isJSON(type.bytes, .put) {
-            return replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
+        let name: UnsafeRawBufferPointer
+        let secret: UnsafeRawBufferPointer
+        do throws(RequestRefusal) {
+            unsafe (name, secret) = try AccountBody.login(
+                request, http.scratch, HTTPState.scratchBytes)
+        } catch {
+            return replyError(line, shape, error.status, error.sentence)
         }
-        var room = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
-        guard unsafe Percent.decode(user.bytes, as: .path, into: &room) != nil else {
-            return replyError(line, shape, .badRequest, .badEscape)
-        }
-        let name = unsafe UnsafeRawBufferPointer(room.written)
-        let raw: UnsafeRawBufferPointer
-        switch unsafe BodyMember.secret.find(in: request.body) {
-        case .found(let range):
-            unsafe raw = unsafe UnsafeRawBufferPointer(rebasing: request.body[range])
-        case .refused(let fault):
-            return unsafe replyError(
-                line, shape, .badRequest, BodyMember.secret.sentence(fault, in: request.body))
-        }
-        guard unsafe JSONKind(of: raw) == .string else {
-            return replyError(line, shape, .badRequest, "The secret has to be a string")
-        }
-        let place = unsafe UnsafeMutableRawBufferPointer(
-            start: http.scratch + name.count, count: HTTPState.scratchBytes - name.count)
-        guard raw.count <= Self.secretTextBytesMax,
-            let count = unsafe JSONString.decode(raw, into: place)
-        else { return replyError(line, shape, .badRequest, "A secret is 1 to 1024 bytes") }
-        let secret = unsafe UnsafeRawBufferPointer(
-            rebasing: UnsafeRawBufferPointer(place)[..<count])
         let peer = PeerAddress.of(transport.fd(of: line))
         warnOfProxy(request, peer)
         let address = client(of: request, from: peer)
 
         let mayCreate = maySignUp(line, request)
-        let isNear = address.isLoopback && !isForwarded(request)
+        let isNear = address.isLoopback && !request.isForwarded
         let ticket = awaitAnswer(line, shape)
         // From here on the login has its own copy of the secret.
-        defer { unsafe explicit_bzero(http.scratch + name.count, count) }
+        defer { unsafe explicit_bzero(http.scratch + name.count, secret.count) }
         if unsafe !askDesk(
             name, secret, from: address, ticket: ticket, onlyKnown: !mayCreate, isLocal: isNear)
         {
@@ -141,7 +119,7 @@ extension Shard {
         guard peer.isLoopback, !isTrustedProxy(peer),
             unsafe !state.pointee.hasWarnedOfProxy.load(ordering: .relaxed)
         else { return }
-        guard isForwarded(request),
+        guard request.isForwarded,
             unsafe !state.pointee.hasWarnedOfProxy.exchange(true, ordering: .relaxed)
         else { return }
         log.warn(
@@ -152,48 +130,13 @@ extension Shard {
             ))
     }
 
-    /// Whether a proxy has forwarded the request for another client.
-    func isForwarded(_ request: borrowing Request) -> Bool {
-        var rest = request.fieldLines
-        while let line = unsafe rest.next(in: request.bytes.bytes) {
-            let name = request.slice(line.name)
-            if name.extracting(first: 12).equalsIgnoringCase("x-forwarded-")
-                || name.equalsIgnoringCase("forwarded") || name.equalsIgnoringCase("via")
-                || name.equalsIgnoringCase("x-real-ip") || name.equalsIgnoringCase("x-client-ip")
-                || name.equalsIgnoringCase("true-client-ip")
-                || name.equalsIgnoringCase("cf-connecting-ip")
-            {
-                return true
-            }
-        }
-        return false
-    }
-
     func isTrustedProxy(_ peer: IPAddress) -> Bool { accounts.trustedProxies.contains(peer) }
 
     /// The address that the login throttle and `--rate` count: the peer's address, or the client's
     /// address that a trusted proxy forwards.
     mutating func client(of request: borrowing Request, from peer: IPAddress) -> IPAddress {
         guard isTrustedProxy(peer) else { return peer }
-        var walk = ForwardedAddress(peer: peer, trusted: accounts.trustedProxies)
-        // The header lines are evaluated from last to first, but can only be parsed from first to
-        // last. So they are collected here. A request has at most a hundred.
-        var lines: [(isPlain: Bool, value: ByteRange)] = []
-        var rest = request.fieldLines
-        while let line = unsafe rest.next(in: request.bytes.bytes) {
-            let name = request.slice(line.name)
-            if name.equalsIgnoringCase("x-forwarded-for") { lines.append((true, line.value)) }
-            if name.equalsIgnoringCase("forwarded") { lines.append((false, line.value)) }
-        }
-        for line in lines.reversed() {
-            let value = request.slice(line.value)
-            if line.isPlain {
-                walk.read(xForwardedFor: value, trusted: accounts.trustedProxies)
-            } else {
-                walk.read(forwarded: value, trusted: accounts.trustedProxies)
-            }
-        }
-        return walk.client
+        return request.client(behind: peer, trusted: accounts.trustedProxies)
     }
 
     /// Sends a login to `AccountDesk` on shard 0. False: the mailbox to that shard is full.

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Keyspace
 import Machine
 import Synchronization
@@ -21,35 +22,7 @@ extension Shard {
 
     /// The part of `isLocal` that depends only on the header fields.
     mutating func hasLocalHead(_ request: borrowing Request) -> Bool {
-        guard settings.isLocalMode, !isForwarded(request),
-            let host = unsafe request.field(.host), unsafe Self.isThisMachine(host.bytes)
-        else { return false }
-        if let origin = unsafe request.field(.origin) {
-            var rest = unsafe origin.bytes
-            if rest.begins(with: "http://") { rest = rest.extracting(7..<rest.byteCount) }
-            if rest.begins(with: "https://") { rest = rest.extracting(8..<rest.byteCount) }
-            guard Self.isThisMachine(rest) else { return false }
-        }
-        return true
-    }
-
-    /// A web page can point its own host name at this machine (DNS rebinding), but it cannot use
-    /// these names.
-    static func isThisMachine(_ host: RawSpan) -> Bool {
-        var end = host.byteCount
-        var at = end
-        while at > 0 {
-            at -= 1
-            let byte = unsafe host.unsafeLoad(fromByteOffset: at, as: UInt8.self)
-            if byte == UInt8(ascii: ":") {
-                end = at
-                break
-            }
-            if byte &- 0x30 >= 10 { break }
-        }
-        let name = host.extracting(0..<end)
-        return name.equalsIgnoringCase("localhost") || name.equals("127.0.0.1")
-            || name.equals("[::1]")
+        settings.isLocalMode && request.namesThisMachine
     }
 
     /// Asks the kernel once per connection and caches the result.

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Glibc
 import Identity
@@ -39,7 +40,7 @@ extension Shard {
             HTTPReplyHead.field("RateLimit-Limit", decimal: verdict.limit, into: &writer)
             HTTPReplyHead.field("RateLimit-Remaining", decimal: verdict.remaining, into: &writer)
             HTTPReplyHead.field("RateLimit-Reset", decimal: verdict.resetS, into: &writer)
-            finishError(line, shape, Self.overRate, writer)
+            finishError(line, shape, ErrorText.overRate, writer)
         }
         return used
     }
@@ -63,10 +64,6 @@ extension Shard {
         guard path.end >= path.start + 4 else { return false }
         return unsafe raw.loadUnaligned(fromByteOffset: Int(path.start), as: UInt32.self)
             == UInt32(littleEndian: 0x2F31_762F)
-    }
-
-    static var overRate: ErrorText {
-        "You have made more requests than --rate allows: wait a moment and try again"
     }
 
     /// Health probes and a browser's preflight requests are not counted.

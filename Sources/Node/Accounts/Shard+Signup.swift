@@ -1,4 +1,5 @@
 import Glibc
+import HTTPAPI
 import Identity
 import Keyspace
 import Machine
@@ -19,7 +20,7 @@ extension Shard {
             replyLoading(line, shape)
             return nil
         }
-        if let type = unsafe request.field(.contentType), unsafe !Self.isJSON(type.bytes, .put) {
+        if let type = unsafe request.field(.contentType), unsafe !Request.isJSON(type.bytes) {
             replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
             return nil
         }
@@ -67,12 +68,13 @@ extension Shard {
         do throws(SignupRequest.Fault) {
             asked = try read(body)
         } catch {
-            return replyError(line, shape, .badRequest, Self.sentence(error, form))
+            return replyError(
+                line, shape, .badRequest, AccountBody.sentence(error, isSignup: form == .signup))
         }
         let peer = PeerAddress.of(transport.fd(of: line))
         warnOfProxy(request, peer)
         let address = client(of: request, from: peer)
-        let isNear = address.isLoopback && !isForwarded(request)
+        let isNear = address.isLoopback && !request.isForwarded
         var name: [UInt8] = []
         asked.name?.append(to: &name)
         var password = asked.password
@@ -90,31 +92,6 @@ extension Shard {
             }
         }
         if !isAsked { deliverBusy(ticket) }
-    }
-
-    private static func sentence(_ fault: SignupRequest.Fault, _ form: LoginForm) -> ErrorText {
-        switch fault {
-        case .notAnObject:
-            return form == .signup
-                ? "The body looks like {'email':…,'username':…,'password':…}, as JSON"
-                : "The body looks like {'email':…,'password':…}, as JSON"
-        case .unknown(let name): return unknownMember(name)
-        case .email: return "email is an address such as ada@example.org"
-        case .username:
-            return
-                "username is 1 to 64 of A-Z, a-z, 0-9, dot, dash and underscore, and begins with a letter or digit"
-        case .password:
-            return form == .signup
-                ? "password has at least 8 characters and at most 1024 bytes"
-                : "password is a string of 1 to 1024 bytes"
-        }
-    }
-
-    static func unknownMember(_ name: [UInt8]) -> ErrorText {
-        unsafe name.withUnsafeBytes { name in
-            let sent = unsafe SentText(name)
-            return "Unknown member \(sent)"
-        }
     }
 
     /// `POST /token/refresh` `{"refresh_token":…}`: the next tokens of the same login.

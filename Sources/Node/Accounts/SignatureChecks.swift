@@ -1,4 +1,5 @@
 import Glibc
+import HTTPAPI
 import Identity
 import Machine
 import Wire

@@ -1,4 +1,5 @@
 import Cluster
+import HTTPAPI
 import Identity
 import Journal
 import Keyspace

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Cluster
 import Keyspace

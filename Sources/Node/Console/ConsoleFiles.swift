@@ -1,4 +1,5 @@
 import CConsole
+import HTTPAPI
 import Machine
 import Wire
 

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Glibc
 import Identity
@@ -190,7 +191,9 @@ final class DatabaseThread: @unchecked Sendable {
         case .deleteKey(let id):
             let wasThere = try write(Statements.deleteKey, [id.text, request.user.text])
             try follow()
-            reply(request, wasThere ? .noContent : .notFound, wasThere ? [] : Shard.noSuchKey.body)
+            reply(
+                request, wasThere ? .noContent : .notFound,
+                wasThere ? [] : ErrorText.noSuchAPIKey.body)
         case .showUsage(let view, let owner):
             let text = try postgres.run(Statements.history, [request.user.text]).first?.first
             var history = text.flatMap { UsageHistory(encoded: Array($0.utf8)) } ?? UsageHistory()

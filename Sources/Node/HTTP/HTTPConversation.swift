@@ -1,3 +1,4 @@
+import HTTPAPI
 import Wire
 
 /// HTTP/1.1 on a line: requests with their bodies, and event streams.

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Wire
 
 /// One shard's HTTP buffers and caches, allocated once and reused for every request.

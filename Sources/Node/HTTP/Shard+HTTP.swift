@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Glibc
 import Machine

@@ -1,80 +1,9 @@
+import HTTPAPI
 import Storage
 import Glibc
 import Keyspace
 import Machine
 import Wire
-
-/// The table of the last request, recognised by the raw path up to the key: `/{t}/key/`. A table
-/// that was ever written to keeps its number, so the number stays valid.
-@safe struct PlainTable: ~Copyable {
-    private static let bytesMax = 160
-
-    private let prefix: UnsafeMutableRawPointer
-    private var count = 0
-    private(set) var number: TableNumber = 0
-
-    init() { unsafe prefix = .allocate(byteCount: Self.bytesMax, alignment: 8) }
-
-    deinit { unsafe prefix.deallocate() }
-
-    /// Caches the part of `path` before the key, as the prefix of this table. Does nothing unless
-    /// the key is the undecoded end of the path.
-    mutating func remember(
-        _ path: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer, _ table: TableNumber
-    ) {
-        let count = path.count - key.count
-        guard (8...Self.bytesMax).contains(count), let start = path.baseAddress,
-            unsafe key.baseAddress == start + count
-        else { return }
-        unsafe prefix.copyMemory(from: start, byteCount: count)
-        self.count = count
-        number = table
-    }
-
-    /// Where the key begins in a request that starts with `GET ` and a path to this table. 0 for
-    /// any other request.
-    @inline(__always)
-    func keyPlace(in bytes: UnsafePointer<UInt8>, count available: Int) -> Int {
-        guard count > 0, available > count &+ 4,
-            unsafe Self.method(of: bytes) == Self.get
-        else { return 0 }
-        return unsafe keyPlace(behindMethodOf: bytes)
-    }
-
-    /// Like `keyPlace`, but also for a request that writes the key: it needs the record, too.
-    @inline(__always)
-    func anyKeyPlace(in bytes: UnsafePointer<UInt8>, count available: Int) -> Int {
-        guard count > 0, available > count &+ 4 else { return 0 }
-        let method = unsafe Self.method(of: bytes)
-        guard method == Self.get || method == Self.put else { return 0 }
-        return unsafe keyPlace(behindMethodOf: bytes)
-    }
-
-    private static var get: UInt32 { 0x2054_4547 }
-    private static var put: UInt32 { 0x2054_5550 }
-
-    @inline(__always)
-    private static func method(of bytes: UnsafePointer<UInt8>) -> UInt32 {
-        unsafe UnsafeRawPointer(bytes).loadUnaligned(as: UInt32.self)
-    }
-
-    /// The caller has checked that there are enough bytes.
-    @inline(__always)
-    private func keyPlace(behindMethodOf bytes: UnsafePointer<UInt8>) -> Int {
-        let start = unsafe UnsafeRawPointer(bytes)
-        var at = 0
-        while at < count {
-            // The last word overlaps the one before.
-            let from = min(at, count &- 8)
-            let mine = unsafe prefix.loadUnaligned(fromByteOffset: from, as: UInt64.self)
-            if unsafe start.loadUnaligned(fromByteOffset: from &+ 4, as: UInt64.self) != mine {
-                return 0
-            }
-            at &+= 8
-        }
-        return count &+ 4
-    }
-}
 
 /// The owner of the last record that was read, if the name needs no escapes. Owners' names are
 /// never removed, so the bytes stay valid.
@@ -299,6 +228,16 @@ extension Shard {
         let body = unsafe EntityTag.writeField(
             version: record.version, stamp: record.stamp, to: answer + headCount)
         unsafe RecordText.writePlain(record, owner: http.plainOwner.name, to: body)
+    }
+
+    /// Caches the identity of the current request for later requests with the same header section.
+    mutating func rememberCaller(_ credential: Credential, of request: borrowing Request) {
+        guard let section = http.heads.section else { return }
+        http.callers.remember(
+            section, credential.asker,
+            endsAtMs: min(credential.endsAtMs, turn.wallMs + SectionCallers.keptMs),
+            ends: accounts.authenticator.ends,
+            hasLocalHead: unsafe state.pointee.shardCount > 1 && hasLocalHead(request))
     }
 }
 

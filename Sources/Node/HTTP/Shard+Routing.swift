@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Keyspace
 import Machine
@@ -63,7 +64,7 @@ extension Shard {
                 : replyNotAllowed(line, shape, route)
         }
         guard takes(operation.takes, line, request, shape) else { return }
-        if operation.access == .admin, !isAdmin(line, request, shape) { return }
+        if case .admin = operation.access, !isAdmin(line, request, shape) { return }
         switch route {
         case .record: routeKey(line, request, shape, path)
         case .keys, .records:

@@ -1,4 +1,5 @@
 import Glibc
+import HTTPAPI
 import Machine
 import Wire
 

@@ -1,4 +1,5 @@
 import Buffers
+import HTTPAPI
 import Keyspace
 import Machine
 

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Buffers
 import Keyspace

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Keyspace
 import Machine
 import RedisCommands

@@ -1,5 +1,6 @@
 import Buffers
 import Glibc
+import HTTPAPI
 import Identity
 import Keyspace
 import Machine

@@ -8,8 +8,6 @@ import Wire
     /// limit, or beyond the share of the client's address, the node asks the client to reconnect
     /// later.
     static let subscriptionsMax = 262_144
-    /// The most topics of one connection.
-    static let topicsMax = 256
     /// The most parts of frames that all streams of a shard hold at a time.
     static let piecesMax = 1 << 20
     /// The `SO_SNDBUF` of a stream's socket. The kernel doubles this value, and charges the

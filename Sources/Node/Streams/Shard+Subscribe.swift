@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Identity
 import Keyspace
@@ -6,32 +7,14 @@ import Wire
 
 /// `GET /{t}/subscribe/{k}`, `GET /{t}/subscribe`, `GET /subscribe`: from a request to a stream.
 extension Shard {
-    /// Why a request for a stream is refused.
-    private struct Refusal: Error {
-        let status: HTTPStatus
-        let sentence: ErrorText
-
-        static func bad(_ sentence: ErrorText) -> Refusal {
-            Refusal(status: .badRequest, sentence: sentence)
-        }
-    }
-
-    /// The parsed query of a subscribe request.
-    private struct StreamQuery {
-        var topics: [(table: [UInt8], isKey: Bool, bytes: [UInt8])] = []
-        var accessToken: [UInt8]? = nil
-        var lastID: [UInt8]? = nil
-        var skipsInitial = false
-    }
-
     /// `path` is nil for `/subscribe`, whose topics name their tables.
     mutating func routeSubscribe(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath?
     ) {
         var listener = Listener()
         let wanted: [Wanted]?
-        do throws(Refusal) {
-            let query = try streamQuery(request, path)
+        do throws(RequestRefusal) {
+            let query = try SubscribeQuery(request, path)
             let network = client(
                 of: request, from: PeerAddress.of(transport.fd(of: line))
             )
@@ -65,125 +48,15 @@ extension Shard {
         startStream(line, listener)
     }
 
-    // MARK: The query
-
-    private mutating func streamQuery(
-        _ request: borrowing Request, _ path: TablePath?
-    ) throws(Refusal) -> StreamQuery {
-        var query = StreamQuery()
-        let table = path.map { unsafe Array($0.table) }
-        if let path, unsafe path.key.count > 0 {
-            unsafe query.topics.append((Array(path.table), true, Array(path.key)))
-        }
-        let all = unsafe request.bytes.bytes
-        var items = request.queryItems
-        while let item = items.next(in: all) {
-            let name = all.slice(item.name)
-            if let table, QueryName.isNamed(name, "key") || QueryName.isNamed(name, "prefix") {
-                let isKey = QueryName.isNamed(name, "key")
-                let bytes = try Self.decoded(all.slice(item.value))
-                try Self.check(bytes, isKey: isKey)
-                query.topics.append((table, isKey, bytes))
-            } else if QueryName.isNamed(name, "topic") {
-                try query.topics.append(Self.topic(Self.decoded(all.slice(item.value))))
-            } else if QueryName.isNamed(name, "initial") {
-                query.skipsInitial = all.slice(item.value).equals("false")
-                guard query.skipsInitial || all.slice(item.value).equals("true") else {
-                    throw .bad("initial is true or false")
-                }
-            } else if QueryName.isNamed(name, "lastEventId") {
-                query.lastID = try Self.decoded(all.slice(item.value))
-            } else if QueryName.isNamed(name, "access_token") {
-                query.accessToken = try Self.decoded(all.slice(item.value))
-            }
-            if query.topics.count > Audience.topicsMax {
-                throw .bad(
-                    "A stream has at most 256 topics: listen to a prefix, or open another stream")
-            }
-        }
-        // The id that the browser itself remembers is newer than the one in the URL.
-        if let field = unsafe request.field(.lastEventID), field.count > 0 {
-            query.lastID = unsafe Array(field)
-        }
-        if query.topics.isEmpty {
-            guard let table else { throw .bad("Name what to listen to: ?topic=table/key") }
-            query.topics.append((table, false, []))
-        }
-        Self.leaveOutCovered(&query)
-        return query
-    }
-
-    private static func decoded(_ raw: RawSpan) throws(Refusal) -> [UInt8] {
-        var isGood = true
-        let bytes = unsafe [UInt8](unsafeUninitializedCapacity: raw.byteCount) { place, count in
-            guard let base = place.baseAddress else { return }
-            var writer = unsafe ByteWriter(base, capacity: place.count)
-            guard let decoded = Percent.decode(raw, as: .query, into: &writer) else {
-                isGood = false
-                return
-            }
-            count = decoded
-        }
-        guard isGood else {
-            throw .bad(.badEscape)
-        }
-        return bytes
-    }
-
-    private static func check(_ bytes: [UInt8], isKey: Bool) throws(Refusal) {
-        let isText = unsafe bytes.withUnsafeBytes { unsafe UTF8Text.isValid($0) }
-        guard bytes.count <= Key.bytesMax, isText, !isKey || !bytes.isEmpty else {
-            throw .bad("A key is 1 to 1024 bytes of UTF-8")
-        }
-    }
-
-    /// `t/k`, or `t/p*` for all keys that begin with `p`.
-    private static func topic(
-        _ text: [UInt8]
-    ) throws(Refusal) -> (table: [UInt8], isKey: Bool, bytes: [UInt8]) {
-        guard let slash = text.firstIndex(of: UInt8(ascii: "/")) else {
-            throw .bad("A topic is table/key, or table/prefix*")
-        }
-        let table = Array(text[..<slash])
-        guard unsafe table.withUnsafeBytes({ unsafe TableName.judge($0) }) == .good else {
-            throw .bad(.badTable)
-        }
-        var bytes = Array(text[(slash + 1)...])
-        let isKey = bytes.last != UInt8(ascii: "*")
-        if !isKey { bytes.removeLast() }
-        try check(bytes, isKey: isKey)
-        return (table, isKey, bytes)
-    }
-
-    /// Removes topics that another topic of the same stream covers, so that each event is sent
-    /// once. Keys come before prefixes.
-    private static func leaveOutCovered(_ query: inout StreamQuery) {
-        var kept: [(table: [UInt8], isKey: Bool, bytes: [UInt8])] = []
-        for topic in query.topics.sorted(by: {
-            !$0.isKey && $1.isKey
-                ? false : $0.isKey != $1.isKey ? $0.isKey : $0.bytes.count < $1.bytes.count
-        }) {
-            let isCovered = query.topics.contains { other in
-                !other.isKey && other.table == topic.table && topic.bytes.starts(with: other.bytes)
-                    && (topic.isKey || other.bytes.count < topic.bytes.count)
-            }
-            let isRepeated = kept.contains {
-                $0.isKey == topic.isKey && $0.table == topic.table && $0.bytes == topic.bytes
-            }
-            if !isCovered, !isRepeated { kept.append(topic) }
-        }
-        query.topics = kept
-    }
-
     // MARK: Access
 
     /// Checks access, and returns the topics with their table numbers, and the subscriber. The
     /// topics are nil if the client subscribes to too many tables that do not exist yet. `isOwn`:
     /// the topics are in the user's private space.
     private mutating func admit(
-        _ line: Line, _ request: borrowing Request, _ query: StreamQuery, from network: UInt64,
+        _ line: Line, _ request: borrowing Request, _ query: SubscribeQuery, from network: UInt64,
         isOwn: Bool
-    ) throws(Refusal) -> ([Wanted]?, Listener) {
+    ) throws(RequestRefusal) -> ([Wanted]?, Listener) {
         var listener = Listener()
         listener.network = network
         listener.skipsInitial = query.skipsInitial
@@ -200,7 +73,7 @@ extension Shard {
         if isOwn {
             let asker = listener.credential.asker
             guard asker.isSignedIn else {
-                throw Refusal(
+                throw RequestRefusal(
                     status: .unauthorized, sentence: tokenRefusal(request, query.accessToken))
             }
             own = ownTable(of: store.owners.identifier(of: asker.principal.rawValue))
@@ -220,12 +93,12 @@ extension Shard {
                 guard isAdmitted else {
                     if isOwn { countUse(by: listener.credential.asker, isServed: false) }
                     throw listener.credential.asker.isSignedIn
-                        ? Refusal(
+                        ? RequestRefusal(
                             status: .forbidden,
                             sentence: ErrorText(
                                 Store.mayNotRead(store.rules(of: table), listener.credential.asker))
                         )
-                        : Refusal(
+                        : RequestRefusal(
                             status: .unauthorized,
                             sentence: tokenRefusal(request, query.accessToken))
                 }

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Wire
 
 /// Plain connections of a node that speaks only TLS.

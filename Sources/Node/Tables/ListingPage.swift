@@ -1,5 +1,6 @@
 import Buffers
 import Compression
+import HTTPAPI
 import Keyspace
 import Wire
 

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Buffers
 import Keyspace
@@ -61,7 +62,7 @@ extension Shard {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
         if kind == .store, let refusal = writeRefusal { return replyOutcome(line, shape, refusal) }
-        if let type = unsafe request.field(.contentType), unsafe !Self.isJSON(type.bytes, .put) {
+        if let type = unsafe request.field(.contentType), unsafe !Request.isJSON(type.bytes) {
             return replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
         }
         guard let consistency = request.consistency else {

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Buffers
 import Compression
@@ -91,7 +92,8 @@ extension Shard {
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, sentence: ErrorText)? {
         guard work.kind == .put || work.kind == .patch else { return nil }
-        if let type = unsafe request.field(.contentType), unsafe !Self.isJSON(type.bytes, work.kind)
+        if let type = unsafe request.field(.contentType),
+            unsafe !Request.isJSON(type.bytes, orPatch: work.kind == .patch)
         {
             return (.unsupportedMediaType, .notSentAsJSON)
         }
@@ -117,20 +119,6 @@ extension Shard {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
         return nil
-    }
-
-    static func isJSON(_ type: RawSpan, _ kind: TableWork.Kind) -> Bool {
-        // The usual spelling.
-        if type.equals("application/json") { return true }
-        var end = 0
-        while end < type.byteCount {
-            let byte = unsafe type.unsafeLoad(fromByteOffset: end, as: UInt8.self)
-            if byte == UInt8(ascii: ";") || byte == 0x20 || byte == 0x09 { break }
-            end += 1
-        }
-        let bare = type.extracting(0..<end)
-        return bare.equalsIgnoringCase("application/json")
-            || (kind == .patch && bare.equalsIgnoringCase("application/merge-patch+json"))
     }
 
     // MARK: Doing
@@ -504,22 +492,4 @@ extension Shard {
         HTTPReplyHead.finish(into: &writer)
         return writer
     }
-}
-
-extension Request {
-    /// What `X-Consistency` asks for: `inherited` without the field, nil for an unknown word.
-    @inline(__always)
-    var consistency: TableConsistency? {
-        guard let word = unsafe field(.xConsistency) else { return .inherited }
-        return unsafe Self.consistency(word)
-    }
-
-    static func consistency(_ word: UnsafeRawBufferPointer) -> TableConsistency? {
-        if unsafe word.bytes.equals("strong") { return .strong }
-        return unsafe word.bytes.equals("eventual") ? .eventual : nil
-    }
-}
-
-extension ErrorText {
-    static var badConsistency: ErrorText { "X-Consistency is eventual or strong" }
 }

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Keyspace
 import Machine
@@ -69,7 +70,7 @@ extension Shard {
         let before = number.map {
             unsafe Int(streams.audience.streams.place($0).pointee.subscriptionCount)
         }
-        guard (before ?? 0) + wanted.count <= Audience.topicsMax else {
+        guard (before ?? 0) + wanted.count <= SubscribeQuery.topicsMax else {
             return unsafe sendError(
                 line, id: request.id, .contentTooLarge, "A connection has at most 256 topics")
         }

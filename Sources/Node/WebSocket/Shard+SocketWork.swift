@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Buffers
 import Keyspace
@@ -26,7 +27,7 @@ extension Shard {
             case .request(let request):
                 if accounts.rates.countsAll, unsafe !mayAsk(session) {
                     return unsafe sendError(
-                        line, id: request.id, .tooManyRequests, Self.overRate)
+                        line, id: request.id, .tooManyRequests, ErrorText.overRate)
                 }
                 unsafe carryOut(line, session, request)
             case .refused(let id, let sentence):

@@ -13,13 +13,17 @@ public struct QueryItems: Sendable, BitwiseCopyable {
         public var hasValue: Bool
     }
 
-    private var next: Int
-    private let end: Int
+    @usableFromInline var next: Int
+    @usableFromInline let end: Int
 
+    @inlinable
     public init(_ query: ByteRange) {
         next = Int(query.start)
         end = Int(query.end)
     }
+
+    /// Whether no bytes are left.
+    @inlinable public var isEmpty: Bool { next >= end }
 
     public mutating func next(in bytes: RawSpan) -> Item? {
         invariant(end <= bytes.byteCount, "a query outside of its buffer")

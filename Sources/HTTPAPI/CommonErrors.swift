@@ -1,0 +1,58 @@
+public import Identity
+
+/// Errors that several routes and protocols share. Each says what is wrong and what helps.
+extension ErrorText {
+    public static var noSuchTable: ErrorText { ErrorText(noSuchTableSentence) }
+    public static var noSuchTableSentence: StaticString {
+        "There is no such table: store its first record to create it, as in PUT /TABLE/key/KEY"
+    }
+    public static var tooManyTables: ErrorText {
+        "The node can hold no more tables: put more keys into fewer tables"
+    }
+    public static var notSentAsJSON: ErrorText {
+        "The body has to be sent as Content-Type: application/json, as curl does with --json"
+    }
+    public static var badTable: ErrorText {
+        "A table's name is 1 to 128 letters, digits, dots, dashes and underscores, and begins with neither dot nor underscore"
+    }
+    public static var badEscape: ErrorText {
+        "A percent sign is not followed by two hexadecimal digits: write %25 for the sign itself"
+    }
+    public static var badTTL: ErrorText { "ttl is a time such as 30s, 5m or 1h30m, given once" }
+    public static var tooBusy: ErrorText { "The node is too busy just now: try again" }
+    public static var badConsistency: ErrorText { "X-Consistency is eventual or strong" }
+    public static var noSuchAPIKey: ErrorText { "You have no API key with this id" }
+    public static var overRate: ErrorText {
+        "You have made more requests than --rate allows: wait a moment and try again"
+    }
+
+    public static func valueTooLong(_ count: Int, max: Int) -> ErrorText {
+        "The value has \(count) bytes, and --max-value allows \(max)"
+    }
+
+    public static func tokenRefused(_ why: TokenRefusal) -> ErrorText {
+        switch why {
+        case .expired: "The token has expired: get a new one with POST /auth/NAME"
+        case .notYetValid: "The token's nbf or iat is in the future: check the clocks"
+        case .wrongUse: "This is a refresh token: exchange it with POST /token/refresh"
+        case .tooLong: "The token is longer than \(ApplicationVerifier.tokenBytesMax) bytes"
+        case .malformed: "The token is neither a JWT nor an API key: get one with POST /auth/NAME"
+        case .unsupportedHeader:
+            "The token's alg must be HS256, or with --token-keys RS256, ES256 or EdDSA, and it may have no crit"
+        case .wrongSignature:
+            "The token's signature matches no key of this node: check JWT_SECRET and --token-keys, or get a token with POST /auth/NAME"
+        case .wrongClaims:
+            "The token's claims must be a JSON object with each name once, and only the node may use the iss needletail"
+        case .wrongClaim(.sub): "The token needs the claim sub, as a text or a whole number"
+        case .wrongClaim(.exp): "The token needs the claim exp, as a number of seconds since 1970"
+        case .wrongClaim(.nbf): "The token's claim nbf must be a number of seconds since 1970"
+        case .wrongClaim(.iss): "The token's claim iss must be a text, and match any --token-issuer"
+        case .wrongClaim(.aud):
+            "The token's claim aud must be a text or a list of texts, and name any --token-audience"
+        case .wrongClaim(.read): "The token's claim read must be a list of at most 64 topics"
+        case .wrongClaim(.write): "The token's claim write must be a list of at most 64 topics"
+        case .wrongClaim(.authorizationDetails):
+            "The token's claim authorization_details needs actions and exact topics: for a prefix, use the claims read and write"
+        }
+    }
+}

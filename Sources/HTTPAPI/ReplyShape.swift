@@ -1,0 +1,41 @@
+public import Compression
+
+/// The properties of a request that affect its reply. This is small, so it can be kept until the
+/// reply is written.
+public struct ReplyShape: OptionSet, Sendable, BitwiseCopyable {
+    public let rawValue: UInt8
+
+    @inlinable public init(rawValue: UInt8) { self.rawValue = rawValue }
+
+    /// The reply to HEAD: the same head without a body.
+    @inlinable public static var headOnly: ReplyShape { ReplyShape(rawValue: 1 << 0) }
+    @inlinable public static var version10: ReplyShape { ReplyShape(rawValue: 1 << 1) }
+    /// The last reply on its connection.
+    @inlinable public static var closes: ReplyShape { ReplyShape(rawValue: 1 << 2) }
+    /// The request came from a web page, so the reply needs CORS fields.
+    @inlinable public static var crossOrigin: ReplyShape { ReplyShape(rawValue: 1 << 3) }
+    /// How the client wants a long reply compressed.
+    @inlinable static var gzip: ReplyShape { ReplyShape(rawValue: 1 << 4) }
+    @inlinable public static var zstd: ReplyShape { ReplyShape(rawValue: 1 << 5) }
+    /// The cluster has agreed on the request in its strong log.
+    @inlinable public static var agreed: ReplyShape { ReplyShape(rawValue: 1 << 6) }
+    /// The reply to a write in a cluster, which has an `X-Needletail-Token`.
+    @inlinable public static var withToken: ReplyShape { ReplyShape(rawValue: 1 << 7) }
+
+    @inlinable
+    public var coding: ContentCoding {
+        contains(.zstd) ? .zstd : contains(.gzip) ? .gzip : .identity
+    }
+}
+
+extension ReplyShape {
+    /// The compression that an Accept-Encoding field prefers.
+    @inlinable
+    public init(accepting field: UnsafeRawBufferPointer) {
+        switch unsafe ContentCoding.preferred(by: field) {
+        case .identity: self = []
+        case .gzip: self = .gzip
+        case .zstd: self = .zstd
+        }
+    }
+}

@@ -1,0 +1,108 @@
+public import Identity
+public import Keyspace
+public import Wire
+
+/// What single header fields of a request mean.
+extension Request {
+    /// What `X-Consistency` asks for: `inherited` without the field, nil for an unknown word.
+    @inlinable @inline(__always)
+    public var consistency: TableConsistency? {
+        guard let word = unsafe field(.xConsistency) else { return .inherited }
+        return unsafe Self.consistency(word)
+    }
+
+    @inlinable
+    public static func consistency(_ word: UnsafeRawBufferPointer) -> TableConsistency? {
+        if unsafe word.bytes.equals("strong") { return .strong }
+        return unsafe word.bytes.equals("eventual") ? .eventual : nil
+    }
+
+    @inlinable
+    public static func isJSON(_ type: RawSpan, orPatch: Bool = false) -> Bool {
+        // The usual spelling.
+        if type.equals("application/json") { return true }
+        var end = 0
+        while end < type.byteCount {
+            let byte = unsafe type.unsafeLoad(fromByteOffset: end, as: UInt8.self)
+            if byte == UInt8(ascii: ";") || byte == 0x20 || byte == 0x09 { break }
+            end += 1
+        }
+        let bare = type.extracting(0..<end)
+        return bare.equalsIgnoringCase("application/json")
+            || (orPatch && bare.equalsIgnoringCase("application/merge-patch+json"))
+    }
+
+    /// Whether a proxy has forwarded the request for another client.
+    public var isForwarded: Bool {
+        var rest = fieldLines
+        while let line = unsafe rest.next(in: bytes.bytes) {
+            let name = slice(line.name)
+            if name.extracting(first: 12).equalsIgnoringCase("x-forwarded-")
+                || name.equalsIgnoringCase("forwarded") || name.equalsIgnoringCase("via")
+                || name.equalsIgnoringCase("x-real-ip") || name.equalsIgnoringCase("x-client-ip")
+                || name.equalsIgnoringCase("true-client-ip")
+                || name.equalsIgnoringCase("cf-connecting-ip")
+            {
+                return true
+            }
+        }
+        return false
+    }
+
+    /// The address of the client, as the trusted proxy `peer` and those before it report it.
+    @inlinable
+    public func client(behind peer: IPAddress, trusted: TrustedProxies) -> IPAddress {
+        var walk = ForwardedAddress(peer: peer, trusted: trusted)
+        // The header lines are evaluated from last to first, but can only be parsed from first to
+        // last. So they are collected here. A request has at most a hundred.
+        var lines: [(isPlain: Bool, value: ByteRange)] = []
+        var rest = fieldLines
+        while let line = unsafe rest.next(in: bytes.bytes) {
+            let name = slice(line.name)
+            if name.equalsIgnoringCase("x-forwarded-for") { lines.append((true, line.value)) }
+            if name.equalsIgnoringCase("forwarded") { lines.append((false, line.value)) }
+        }
+        for line in lines.reversed() {
+            let value = slice(line.value)
+            if line.isPlain {
+                walk.read(xForwardedFor: value, trusted: trusted)
+            } else {
+                walk.read(forwarded: value, trusted: trusted)
+            }
+        }
+        return walk.client
+    }
+
+    /// Whether Host and Origin name this machine, and no proxy has forwarded the request.
+    public var namesThisMachine: Bool {
+        guard !isForwarded,
+            let host = unsafe field(.host), unsafe Self.isThisMachine(host.bytes)
+        else { return false }
+        if let origin = unsafe field(.origin) {
+            var rest = unsafe origin.bytes
+            if rest.begins(with: "http://") { rest = rest.extracting(7..<rest.byteCount) }
+            if rest.begins(with: "https://") { rest = rest.extracting(8..<rest.byteCount) }
+            guard Self.isThisMachine(rest) else { return false }
+        }
+        return true
+    }
+
+    /// A web page can point its own host name at this machine (DNS rebinding), but it cannot use
+    /// these names.
+    private static func isThisMachine(_ host: RawSpan) -> Bool {
+        var end = host.byteCount
+        var at = end
+        while at > 0 {
+            at -= 1
+            let byte = unsafe host.unsafeLoad(fromByteOffset: at, as: UInt8.self)
+            if byte == UInt8(ascii: ":") {
+                end = at
+                break
+            }
+            if byte &- 0x30 >= 10 { break }
+        }
+        let name = host.extracting(0..<end)
+        return name.equalsIgnoringCase("localhost") || name.equals("127.0.0.1")
+            || name.equals("[::1]")
+    }
+}

@@ -1,0 +1,89 @@
+import Compression
+public import Wire
+
+/// One complete request, as the routes see it. Its memory belongs to the session and is valid only
+/// during the call.
+@safe public struct Request: ~Copyable {
+    /// Where the parser stored the head. It is large, so it is never copied.
+    @usableFromInline let head: UnsafePointer<HTTPRequestHead>
+    /// The request as it arrived. The head's ranges are offsets into these bytes.
+    public let bytes: UnsafeRawBufferPointer
+    public let body: UnsafeRawBufferPointer
+
+    @inlinable
+    public init(
+        head: UnsafePointer<HTTPRequestHead>, bytes: UnsafeRawBufferPointer,
+        body: UnsafeRawBufferPointer
+    ) {
+        unsafe self.head = unsafe head
+        unsafe self.bytes = unsafe bytes
+        unsafe self.body = unsafe body
+    }
+
+    @inlinable public var method: HTTPMethod { unsafe head.pointee.method }
+    @inlinable public var target: HTTPRequestHead.TargetForm { unsafe head.pointee.target }
+    @inlinable var minorVersion: UInt8 { unsafe head.pointee.minorVersion }
+    @inlinable public var keepAlive: Bool { unsafe head.pointee.keepAlive }
+    /// What the reply needs to know about this request, if it is written later.
+    @inlinable
+    public var shape: ReplyShape {
+        var shape: ReplyShape = []
+        if unsafe head.pointee.method == .head { shape.insert(.headOnly) }
+        if unsafe head.pointee.minorVersion == 0 { shape.insert(.version10) }
+        if unsafe head.pointee.has(.origin) { shape.insert(.crossOrigin) }
+        return shape
+    }
+
+    /// Adds the compression that the client accepts for a long reply to `shape`. HTTP/1.0 gets
+    /// none: it has no chunks, and the length of a compressed reply is known only at its end.
+    @inlinable
+    public func shapeOfLongReply(_ shape: ReplyShape) -> ReplyShape {
+        guard method == .get || method == .head, !shape.contains(.version10),
+            let field = unsafe field(.acceptEncoding)
+        else { return shape }
+        return unsafe shape.union(ReplyShape(accepting: field))
+    }
+
+    /// Whether the request asks to switch to WebSocket.
+    public var opening: WebSocketHandshake.Verdict {
+        unsafe WebSocketHandshake.judge(head.pointee, bytes.bytes)
+    }
+
+    /// A field's value, or nil if the request does not have the field.
+    @inlinable
+    public func field(_ field: HTTPKnownField) -> UnsafeRawBufferPointer? {
+        guard let range = unsafe head.pointee.range(field) else { return nil }
+        return unsafe UnsafeRawBufferPointer(rebasing: bytes[Int(range.start)..<Int(range.end)])
+    }
+
+    /// All field lines, for fields that may appear more than once.
+    @inlinable var fieldLines: HTTPFieldLines { unsafe head.pointee.fieldLines }
+
+    @inlinable
+    public var rawPath: UnsafeRawBufferPointer {
+        let range = unsafe head.pointee.path
+        return unsafe UnsafeRawBufferPointer(rebasing: bytes[Int(range.start)..<Int(range.end)])
+    }
+
+    /// Path and query, as the client sent them.
+    @inlinable
+    public var rawTarget: UnsafeRawBufferPointer {
+        let path = unsafe head.pointee.path
+        let end = unsafe head.pointee.hasQuery ? head.pointee.query.end : path.end
+        return unsafe UnsafeRawBufferPointer(rebasing: bytes[Int(path.start)..<Int(end)])
+    }
+
+    @inlinable public var queryItems: QueryItems { unsafe QueryItems(head.pointee.query) }
+
+    @inlinable
+    public var path: RawSpan {
+        @_lifetime(borrow self) get { unsafe slice(head.pointee.path) }
+    }
+
+    @_lifetime(borrow self)
+    @inlinable
+    public func slice(_ range: ByteRange) -> RawSpan {
+        let part = unsafe UnsafeRawBufferPointer(rebasing: bytes[Int(range.start)..<Int(range.end)])
+        return unsafe _overrideLifetime(part.bytes, borrowing: self)
+    }
+}

@@ -1,0 +1,345 @@
+import Storage
+public import Wire
+
+/// The paths of the HTTP API, with the methods and parameters that each accepts.
+///
+/// Routing, `Allow`, the refusal of unknown parameters, the tests of access and the API reference
+/// read this one table. CONTRIBUTING.md lists the steps for a new path.
+public enum Route: UInt8, CaseIterable, Sendable {
+    case record, keys, records, table, subscribeKey, subscribeTable, subscribers
+    case subscribe, socket
+    case login, signup, session, renewal, logout, password, users, user
+    case apiKeys, apiKey, usage, usageStats
+    case ownRecord, ownKeys, ownStream, ownStreams
+    case home, page
+    case health, ready, metrics, stats, membership
+    case snapshot, connections, connection
+    case join
+
+    /// Who may use an operation.
+    public enum Access: Sendable {
+        case anyone
+        /// Any client that the table's `read` rule allows.
+        case reader
+        /// Any principal that may write, given the table's rule and the record's owner.
+        case writer
+        /// A user who logged in here, acting on their own account.
+        case person
+        case admin
+    }
+
+    /// What a request's body has to be.
+    public enum Body: Sendable {
+        case none
+        /// `{"value":V}`
+        case value
+        /// A JSON merge patch (RFC 7396).
+        case patch
+        /// `["key",…]`
+        case names
+        /// `{"key":V,…}`
+        case values
+        /// `{"read":"public",…}`
+        case settings
+        /// `{"secret":"…"}`
+        case secret
+        /// Nothing, or `{"all":true}`
+        case logout
+        /// `{"secret":"…","new_secret":"…"}`
+        case secrets
+        /// `{"is_active":false}`
+        case state
+        /// `{"email":"…","username":"…","password":"…"}`
+        case signup
+        /// `{"email":"…","password":"…"}`
+        case credentials
+        /// `{"refresh_token":"…"}`
+        case refreshToken
+        /// `{"name":"…"}`
+        case apiKey
+        /// Anything.
+        case bytes
+        /// `{"sealed":"…"}`
+        case sealed
+    }
+
+    /// What one method does at a path.
+    public struct Operation: Sendable {
+        public let summary: StaticString
+        public let takes: QueryParameters
+        public let body: Body
+        public let access: Access
+
+        @inlinable @inline(__always)
+        init(
+            summary: StaticString, takes: QueryParameters = [], body: Body = .none,
+            access: Access = .anyone
+        ) {
+            self.summary = summary
+            self.takes = takes
+            self.body = body
+            self.access = access
+        }
+    }
+
+    /// A path and its operations, one for each method that it takes. HEAD goes with GET.
+    public struct Row: Sendable {
+        public let path: StaticString
+        public let get: Operation?
+        public let put: Operation?
+        public let post: Operation?
+        public let patch: Operation?
+        public let delete: Operation?
+        /// The path takes GET but not HEAD, because the reply switches protocols.
+        public let isUpgrade: Bool
+
+        @inlinable @inline(__always)
+        init(
+            path: StaticString, get: Operation? = nil, put: Operation? = nil,
+            post: Operation? = nil, patch: Operation? = nil, delete: Operation? = nil,
+            isUpgrade: Bool = false
+        ) {
+            self.path = path
+            (self.get, self.put, self.post) = (get, put, post)
+            (self.patch, self.delete) = (patch, delete)
+            self.isUpgrade = isUpgrade
+        }
+
+        @inlinable @inline(__always)
+        public func operation(_ method: HTTPMethod) -> Operation? {
+            switch method {
+            case .get: get
+            case .head: isUpgrade ? nil : get
+            case .put: put
+            case .post: post
+            case .patch: patch
+            case .delete: delete
+            default: nil
+            }
+        }
+    }
+
+    @inlinable static var stream: QueryParameters { [.initial, .lastEventID, .accessToken] }
+
+    @inlinable @inline(__always)
+    public var row: Row {
+        switch self {
+        case .record:
+            Row(
+                path: "/{table}/key/{key}",
+                get: Operation(summary: "Read a record", access: .reader),
+                put: Operation(
+                    summary: "Write a record", takes: .ttl, body: .value, access: .writer),
+                patch: Operation(
+                    summary: "Change members of a record", takes: .ttl, body: .patch,
+                    access: .writer),
+                delete: Operation(summary: "Delete a record", access: .writer))
+        case .keys:
+            Row(
+                path: "/{table}/keys",
+                get: Operation(
+                    summary: "List a table's keys", takes: [.prefix, .limit, .cursor],
+                    access: .reader),
+                post: Operation(summary: "Read many records", body: .names, access: .reader))
+        case .records:
+            Row(
+                path: "/{table}/store",
+                get: Operation(
+                    summary: "List a table's records", takes: [.prefix, .limit, .cursor],
+                    access: .reader),
+                post: Operation(summary: "Write many records", body: .values, access: .writer))
+        case .table:
+            Row(
+                path: "/{table}",
+                get: Operation(summary: "Read a table's settings"),
+                put: Operation(
+                    summary: "Change a table's settings", body: .settings, access: .admin))
+        case .subscribeKey:
+            Row(
+                path: "/{table}/subscribe/{key}",
+                get: Operation(
+                    summary: "Receive every change of a record", takes: Self.stream,
+                    access: .reader))
+        case .subscribeTable:
+            Row(
+                path: "/{table}/subscribe",
+                get: Operation(
+                    summary: "Receive every change in a table, or of some of its keys",
+                    takes: Self.stream.union([.key, .prefix]), access: .reader))
+        case .subscribers:
+            Row(
+                path: "/{table}/subscribers/{key}",
+                get: Operation(summary: "Count who listens to a record", access: .reader))
+        case .subscribe:
+            Row(
+                path: "/subscribe",
+                get: Operation(
+                    summary: "Receive changes of many topics on one connection",
+                    takes: Self.stream.union(.topic), access: .reader))
+        case .socket:
+            Row(
+                path: "/ws",
+                get: Operation(
+                    summary: "Read, write and subscribe over one WebSocket", takes: .accessToken),
+                isUpgrade: true)
+        case .login:
+            Row(
+                path: "/auth/{user}",
+                post: Operation(summary: "Log in, or create an account", body: .secret))
+        case .signup:
+            Row(
+                path: "/signup",
+                post: Operation(
+                    summary: "Create an account with an e-mail address", body: .signup))
+        case .session:
+            Row(
+                path: "/login",
+                post: Operation(summary: "Log in, for tokens that renew", body: .credentials))
+        case .renewal:
+            Row(
+                path: "/token/refresh",
+                post: Operation(summary: "Get the next tokens of a login", body: .refreshToken))
+        case .apiKeys:
+            Row(
+                path: "/apikeys",
+                get: Operation(summary: "List one's API keys", access: .person),
+                post: Operation(summary: "Make an API key", body: .apiKey, access: .person))
+        case .apiKey:
+            Row(
+                path: "/apikeys/{id}",
+                delete: Operation(summary: "Delete an API key", access: .person))
+        case .usage:
+            Row(
+                path: "/usage",
+                get: Operation(
+                    summary: "Read what one has done with /v1, hour by hour", takes: .period,
+                    access: .person))
+        case .usageStats:
+            Row(
+                path: "/usage/stats",
+                get: Operation(summary: "Read the sums of that", access: .person))
+        case .ownRecord:
+            Row(
+                path: "/v1/kv/{key}",
+                get: Operation(
+                    summary: "Read bytes from one's own space", takes: .local, access: .person),
+                put: Operation(
+                    summary: "Store bytes in one's own space", takes: .ttl, body: .bytes,
+                    access: .person),
+                delete: Operation(summary: "Delete from one's own space", access: .person))
+        case .ownKeys:
+            Row(
+                path: "/v1/kv",
+                get: Operation(
+                    summary: "List the keys of one's own space", takes: [.prefix, .limit, .cursor],
+                    access: .person))
+        case .ownStream:
+            Row(
+                path: "/v1/subscribe/{key}",
+                get: Operation(
+                    summary: "Receive every change of a key in one's own space",
+                    takes: Self.stream, access: .person))
+        case .ownStreams:
+            Row(
+                path: "/v1/subscribe",
+                get: Operation(
+                    summary: "Receive every change in one's own space, or of some of its keys",
+                    takes: Self.stream.union([.key, .prefix]), access: .person))
+        case .logout:
+            Row(
+                path: "/logout",
+                post: Operation(summary: "End this login, or all", body: .logout, access: .person))
+        case .password:
+            Row(
+                path: "/password",
+                post: Operation(
+                    summary: "Change one's secret", body: .secrets, access: .person))
+        case .users:
+            Row(
+                path: "/admin/users",
+                get: Operation(
+                    summary: "List the users", takes: [.limit, .cursor], access: .admin))
+        case .user:
+            Row(
+                path: "/admin/users/{user}",
+                patch: Operation(
+                    summary: "Let a user log in, or not", body: .state, access: .admin),
+                delete: Operation(summary: "Delete a user", access: .admin))
+        case .home:
+            Row(
+                path: "/",
+                get: Operation(summary: "The page that says what this is", takes: .any),
+                post: Operation(
+                    summary: "Write many records of the table default", body: .values,
+                    access: .writer))
+        case .page:
+            Row(
+                path: "/client",
+                get: Operation(summary: "The pages in the binary", takes: .any))
+        case .health:
+            // Probes accept any query: a refused probe would take a healthy node out of service.
+            Row(
+                path: "/health",
+                get: Operation(summary: "Whether the node is alive", takes: .any))
+        case .ready:
+            Row(
+                path: "/ready",
+                get: Operation(summary: "Whether the node takes requests", takes: .any))
+        case .metrics:
+            Row(path: "/metrics", get: Operation(summary: "Figures for Prometheus, or as JSON"))
+        case .stats: Row(path: "/stats", get: Operation(summary: "The most important figures"))
+        case .membership:
+            Row(
+                path: "/membership",
+                get: Operation(summary: "The nodes of the cluster", takes: .detail))
+        case .connections:
+            Row(
+                path: "/admin/connections",
+                get: Operation(summary: "List the connections", access: .admin))
+        case .connection:
+            Row(
+                path: "/admin/connections/{address}",
+                delete: Operation(summary: "Close a connection", access: .admin))
+        case .join:
+            Row(
+                path: "/cluster/join",
+                post: Operation(summary: "Join this node's cluster", body: .sealed))
+        case .snapshot:
+            Row(
+                path: "/admin/snapshot",
+                post: Operation(summary: "Take a snapshot now", access: .admin))
+        }
+    }
+
+    /// Matches the most frequently requested fixed paths, which are compared first.
+    @inlinable @inline(__always)
+    public static func frequent(_ path: RawSpan) -> Route? {
+        if path.equals("/health") { return .health }
+        if path.equals("/ready") { return .ready }
+        if path.begins(with: "/auth/") { return .login }
+        if path.equals("/ws") { return .socket }
+        return nil
+    }
+
+    public static func fixed(_ path: RawSpan) -> Route? {
+        if let frequent = frequent(path) { return frequent }
+        if path.begins(with: "/admin/users/") { return .user }
+        if path.begins(with: "/admin/connections/") { return .connection }
+        if path.begins(with: "/apikeys/") { return .apiKey }
+        for route in allCases where path.equals(route.row.path) { return route }
+        return nil
+    }
+}
+
+extension Route.Row {
+    /// Calls `body` with the name of each method that the path takes, as `Allow` lists them.
+    public func forEachMethod(_ body: (StaticString) -> Void) {
+        if get != nil { body("GET") }
+        if get != nil, !isUpgrade { body("HEAD") }
+        if put != nil { body("PUT") }
+        if post != nil { body("POST") }
+        if patch != nil { body("PATCH") }
+        if delete != nil { body("DELETE") }
+        body("OPTIONS")
+    }
+}

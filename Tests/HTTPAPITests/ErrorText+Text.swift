@@ -1,0 +1,15 @@
+import HTTPAPI
+import TestBytes
+import Wire
+
+extension ErrorText {
+    /// What a client reads of it.
+    var text: String {
+        withExact(Array(body.dropFirst("{\"error\":".utf8.count).dropLast())) { quoted in
+            withUnsafeTemporaryAllocation(byteCount: quoted.count, alignment: 1) { room in
+                let count = JSONString.decode(quoted, into: room) ?? 0
+                return String(decoding: room[..<count], as: UTF8.self)
+            }
+        }
+    }
+}
