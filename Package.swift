@@ -129,12 +129,18 @@ let package = Package(
             dependencies: ["Invariant", "Wire", "Keyspace", "Identity", "Compression"],
             exclude: ["README.md"], swiftSettings: strict),
         .target(
+            name: "Accounts",
+            dependencies: [
+                "Storage", "Machine", "Wire", "Keyspace", "Identity", "Options", "CPostgres",
+            ],
+            exclude: ["README.md"], swiftSettings: strict),
+        .target(
             name: "Node",
             dependencies: [
                 "RedisCommands", "Storage",
                 "Buffers",
                 "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "TLS", "HTTP2",
-                "Cluster", "Engine", "Compression", "HTTPAPI", "CConsole", "CPostgres", "CScripts",
+                "Cluster", "Engine", "Compression", "HTTPAPI", "CConsole", "Accounts", "CScripts",
             ],
             exclude: [
                 "README.md", "Accounts/README.md", "Cluster/README.md", "Durability/README.md",
@@ -229,6 +235,7 @@ let package = Package(
         .testTarget(
             name: "HTTPAPITests", dependencies: ["HTTPAPI", "Reference", "TestBytes"],
             swiftSettings: testing),
+        .testTarget(name: "AccountsTests", dependencies: ["Accounts"], swiftSettings: testing),
         .testTarget(
             name: "NodeTests",
             dependencies: [

@@ -19,6 +19,12 @@ extension ErrorText {
         "A percent sign is not followed by two hexadecimal digits: write %25 for the sign itself"
     }
     public static var badTTL: ErrorText { "ttl is a time such as 30s, 5m or 1h30m, given once" }
+    public static var databaseAway: ErrorText {
+        "The database of accounts does not answer: try again. A change may or may not have been made"
+    }
+    public static var keyNotStorable: ErrorText {
+        "The database can't store this name or these topics"
+    }
     public static var tooBusy: ErrorText { "The node is too busy just now: try again" }
     public static var badConsistency: ErrorText { "X-Consistency is eventual or strong" }
     public static var noSuchAPIKey: ErrorText { "You have no API key with this id" }

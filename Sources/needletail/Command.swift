@@ -25,8 +25,8 @@ enum Command {
             case .cert(let request):
                 return CertCommand.make(
                     request, p12Password: variable("TLS_P12_PASSWORD") ?? "")
-            case .token(let request): return TokenPrinter.run(request)
-            case .migrate(let url): return Migrations.run(url)
+            case .token(let request): return Node.printToken(request)
+            case .migrate(let url): return Node.migrate(url)
             }
         } catch {
             let line = Array("\(error)\n".utf8)

@@ -325,7 +325,7 @@ import Testing
         #expect(answered >= 2 && answered < 12, "\(answered) of 22 logins were answered")
     }
 
-    /// Each password hash takes tens of milliseconds, so the long form has a thousand names; the desk
+    /// Each password hash takes tens of milliseconds, so the long form has a thousand names; the service
     /// itself, with a cheaper hash, plays ten thousand.
     @Test(arguments: NodeShape.few)
     func `of two who race for a name, again and again, one makes the user each time`(

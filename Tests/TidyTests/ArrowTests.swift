@@ -26,12 +26,16 @@ private let arrows: [String: Set<String>] = [
         "Glibc", "Synchronization",
     ],
     "HTTPAPI": ["Invariant", "Wire", "Keyspace", "Identity", "Compression"],
+    "Accounts": [
+        "Storage", "Machine", "Wire", "Keyspace", "Identity", "Options", "CPostgres", "Glibc",
+        "Synchronization",
+    ],
     "Node": [
         "RedisCommands",
         "Storage",
         "Buffers",
         "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster", "Engine",
-        "Options", "Compression", "HTTPAPI", "CConsole", "CPostgres", "CScripts",
+        "Options", "Compression", "HTTPAPI", "CConsole", "Accounts", "CScripts",
         "Glibc", "Synchronization",
     ],
     "needletail": [

@@ -6,7 +6,7 @@ private let parts: [String: String] = [
     "turn": "Shard/Turn", "transport": "Transport/Transport", "peers": "Cluster/Peers",
     "transactions": "Store/OpenTransactions",
     "snapshots": "Durability/Snapshots", "mail": "Mail/Mail", "streams": "Streams/Streams",
-    "accounts": "Accounts/Accounts", "http": "HTTP/HTTPState", "figures": "Operations/Figures",
+    "accounts": "Accounts/ShardAccounts", "http": "HTTP/HTTPState", "figures": "Operations/Figures",
     "resp": "RESP/RESPState",
 ]
 
@@ -46,8 +46,7 @@ private let allowedFolders: [String: [String]] = [
     "streams.publisher": ["Mail"],
 
     "accounts.authenticator": [], "accounts.rates": ["HTTP", "Tables", "WebSocket"],
-    "accounts.desk": ["Cluster", "Database", "Durability"], "accounts.keyRing": ["Cluster"],
-    "accounts.database": ["Database"],
+    "accounts.service": ["Cluster", "Durability"], "accounts.keyRing": ["Cluster"],
 
     // Route handlers need the request's head and a buffer to decode its target.
     "http.head": ["Accounts", "Cluster"],

@@ -1,3 +1,4 @@
+import Accounts
 import HTTPAPI
 import Identity
 import Wire
@@ -94,7 +95,7 @@ struct LoginReply {
             wait = LoginAnswer.busyRetryAfterS
             text = Self.error(
                 isDatabaseAway
-                    ? DatabaseExchange.away
+                    ? ErrorText.databaseAway
                     : "Too many logins are pending: try again in a few seconds")
         case .throttled(let seconds):
             status = .tooManyRequests

@@ -1,3 +1,4 @@
+import Accounts
 import HTTPAPI
 import Storage
 import Buffers

@@ -1,3 +1,4 @@
+import Accounts
 import HTTPAPI
 import Storage
 import Identity
@@ -89,7 +90,7 @@ extension Shard {
         let peer = PeerAddress.of(transport.fd(of: line))
         let address = client(of: request, from: peer)
         let ticket = awaitAnswer(line, shape)
-        let isAsked = unsafe askDesk(
+        let isAsked = unsafe sendLogin(
             store.owners.name(of: principal.owner), secret, from: address, ticket: ticket,
             onlyKnown: true, newSecret: newSecret)
         if !isAsked { deliverBusy(ticket) }
@@ -101,7 +102,7 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         var place = 0
-        var limit = AccountDesk.usersPerPageMax
+        var limit = AccountService.usersPerPageMax
         let all = unsafe request.bytes.bytes
         var items = request.queryItems
         while let item = items.next(in: all) {
@@ -130,11 +131,11 @@ extension Shard {
         order(.change(name, state), line, shape)
     }
 
-    // MARK: The way to the desk
+    // MARK: The way to the service
 
     mutating func order(_ order: AccountOrder, _ line: Line, _ shape: ReplyShape) {
         let ticket = awaitAnswer(line, shape)
-        if unsafe accounts.desk != nil {
+        if unsafe accounts.service != nil {
             return carryOut(order, for: LoginAsker(shard: number, ticket: ticket))
         }
         var message = Message.Order(ticket: ticket, order: order)
@@ -147,8 +148,8 @@ extension Shard {
     }
 
     private mutating func carryOut(_ order: AccountOrder, for asker: LoginAsker) {
-        guard let desk = unsafe accounts.desk else { return }
-        let answer = unsafe desk.pointee.carryOut(
+        guard let service = unsafe accounts.service else { return }
+        let answer = unsafe service.pointee.carryOut(
             order, asker: asker.number, nowMs: UInt64(turn.wallMs))
         if let answer { deliver(answer, to: asker) }
         storeAccounts()

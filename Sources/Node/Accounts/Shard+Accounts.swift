@@ -1,3 +1,4 @@
+import Accounts
 import HTTPAPI
 import Storage
 import Glibc
@@ -8,7 +9,7 @@ import Synchronization
 import Wire
 
 extension Message {
-    /// Carries a login to `AccountDesk` on shard 0. The name and the secret follow this head.
+    /// Carries a login to `AccountService` on shard 0. The name and the secret follow this head.
     struct Login {
         var kind = Kind.login
         var ticket: UInt64
@@ -32,7 +33,7 @@ extension Message {
     }
 }
 
-/// `POST /auth/{user}`: every shard sends its logins to the `AccountDesk` on shard 0. The answer
+/// `POST /auth/{user}`: every shard sends its logins to the `AccountService` on shard 0. The answer
 /// may have to wait for a password hash. It then returns to the slot of the pending reply.
 extension Shard {
     /// Identifies a client with a login in progress, by its shard and the ticket of its pending
@@ -81,7 +82,7 @@ extension Shard {
         let ticket = awaitAnswer(line, shape)
         // From here on the login has its own copy of the secret.
         defer { unsafe explicit_bzero(http.scratch + name.count, secret.count) }
-        if unsafe !askDesk(
+        if unsafe !sendLogin(
             name, secret, from: address, ticket: ticket, onlyKnown: !mayCreate, isLocal: isNear)
         {
             deliverBusy(ticket)
@@ -139,8 +140,8 @@ extension Shard {
         return request.client(behind: peer, trusted: accounts.trustedProxies)
     }
 
-    /// Sends a login to `AccountDesk` on shard 0. False: the mailbox to that shard is full.
-    mutating func askDesk(
+    /// Sends a login to `AccountService` on shard 0. False: the mailbox to that shard is full.
+    mutating func sendLogin(
         _ name: UnsafeRawBufferPointer, _ secret: UnsafeRawBufferPointer, from address: IPAddress,
         ticket: UInt64, onlyKnown: Bool, isLocal: Bool = false,
         newSecret: UnsafeRawBufferPointer? = nil, email: EMailAddress? = nil,
@@ -149,7 +150,7 @@ extension Shard {
         if let place = mail.pending.place(of: ticket) {
             unsafe mail.pending.places[Int(place)].recipient = .login
         }
-        if unsafe accounts.desk != nil {
+        if unsafe accounts.service != nil {
             unsafe login(
                 name, secret, from: address, asker: LoginAsker(shard: number, ticket: ticket),
                 onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email,
@@ -163,7 +164,7 @@ extension Shard {
 
     /// Cancels the login of a closed connection, so that its password need not be hashed.
     mutating func forgetLogin(_ ticket: UInt64) {
-        if unsafe accounts.desk != nil {
+        if unsafe accounts.service != nil {
             return forgetLogin(LoginAsker(shard: number, ticket: ticket))
         }
         var message = Message.ForgetLogin(ticket: ticket)
@@ -171,19 +172,19 @@ extension Shard {
     }
 
     mutating func forgetLogin(_ asker: LoginAsker) {
-        guard let desk = unsafe accounts.desk else { return }
-        unsafe desk.pointee.forget(asker: asker.number)
+        guard let service = unsafe accounts.service else { return }
+        unsafe service.pointee.forget(asker: asker.number)
     }
 
-    // MARK: The desk's side
+    // MARK: The service's side
 
     private mutating func login(
         _ name: UnsafeRawBufferPointer, _ secret: UnsafeRawBufferPointer, from address: IPAddress,
         asker: LoginAsker, onlyKnown: Bool, isLocal: Bool, newSecret: UnsafeRawBufferPointer?,
         email: EMailAddress?, form: LoginForm
     ) {
-        guard let desk = unsafe accounts.desk else { return }
-        let answer = unsafe desk.pointee.login(
+        guard let service = unsafe accounts.service else { return }
+        let answer = unsafe service.pointee.login(
             name: name, secret: secret, from: address, asker: asker.number,
             onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email, form: form,
             nowMs: UInt64(turn.wallMs),
@@ -195,10 +196,10 @@ extension Shard {
     /// Sends the answers that are ready. Their number is bounded, because each costs a signature
     /// and a crowd of clients may have waited for one hash.
     mutating func readLogins() {
-        guard let desk = unsafe accounts.desk, unsafe desk.pointee.hasWork else { return }
+        guard let service = unsafe accounts.service, unsafe service.pointee.hasWork else { return }
         var left = Self.loginsAnsweredMax
         while left > 0,
-            let (asker, answer) = unsafe desk.pointee.nextAnswer(
+            let (asker, answer) = unsafe service.pointee.nextAnswer(
                 nowMs: UInt64(turn.wallMs), monotonicNs: Clock.monotonicNs())
         {
             deliver(answer, to: LoginAsker(number: asker))
@@ -208,11 +209,11 @@ extension Shard {
         if left == 0 { unsafe state.pointee.wakers[number].wake() }
     }
 
-    /// Sends new accounts to the shards that store them. `AccountDesk` gets a reply when an account
+    /// Sends new accounts to the shards that store them. `AccountService` gets a reply when an account
     /// is durable.
     mutating func storeAccounts() {
-        guard let desk = unsafe accounts.desk else { return }
-        while let record = unsafe desk.pointee.nextToStore() {
+        guard let service = unsafe accounts.service else { return }
+        while let record = unsafe service.pointee.nextToStore() {
             if storeInDatabase(record) { continue }
             if store.isInCluster, record.table == ReservedTable.accounts {
                 storeShared(record)
@@ -222,7 +223,7 @@ extension Shard {
         }
     }
 
-    mutating func store(_ record: DeskRecord) {
+    mutating func store(_ record: AccountRecord) {
         let isPosted = unsafe record.key.withUnsafeBytes { key in
             unsafe record.value.withUnsafeBytes { value in
                 unsafe store(
@@ -240,12 +241,12 @@ extension Shard {
 
     /// The store has written an account or refused it.
     mutating func accountStored(_ serial: UInt64, _ status: HTTPStatus) {
-        guard let desk = unsafe accounts.desk else { return }
+        guard let service = unsafe accounts.service else { return }
         if accounts.storedAtHome.remove(serial) != nil { releaseHome() }
-        let needless = unsafe desk.pointee.needless.removeValue(forKey: serial) ?? []
+        let needless = unsafe service.pointee.needless.removeValue(forKey: serial) ?? []
         if status == .created { accounts.needlessLogins += needless }
         removeNeedlessLogins()
-        let account = unsafe desk.pointee.storeEnded(
+        let account = unsafe service.pointee.storeEnded(
             serial, isStored: status == .created, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
         if let account { announce(account) }

@@ -1,3 +1,4 @@
+import Accounts
 import HTTPAPI
 import Identity
 import Machine
@@ -8,16 +9,16 @@ import Wire
 /// its reply when the other nodes have applied the change.
 extension Shard {
     /// Writes an account, unless another node has changed it or has taken its e-mail address meanwhile.
-    mutating func storeShared(_ record: DeskRecord) {
-        guard let desk = unsafe accounts.desk,
+    mutating func storeShared(_ record: AccountRecord) {
+        guard let service = unsafe accounts.service,
             let account = unsafe Account(encoded: record.value.span.bytes)
         else { return accountStored(record.serial, .serviceUnavailable) }
-        let before = unsafe desk.pointee.logins.account(named: account.name)
+        let before = unsafe service.pointee.logins.account(named: account.name)
         withMajority { shard, hasMajority in
             let owner = account.email.flatMap {
-                unsafe desk.pointee.logins.account(named: desk.pointee.logins.name(of: $0))
+                unsafe service.pointee.logins.account(named: service.pointee.logins.name(of: $0))
             }
-            guard hasMajority, unsafe desk.pointee.logins.account(named: account.name) == before,
+            guard hasMajority, unsafe service.pointee.logins.account(named: account.name) == before,
                 owner == nil || owner?.id == account.id
             else {
                 shard.accounts.lacksMajority = !hasMajority

@@ -1,3 +1,4 @@
+import Accounts
 import Glibc
 import HTTPAPI
 import Identity
@@ -6,7 +7,7 @@ import Machine
 import Wire
 
 /// `POST /signup`, `/login` and `/token/refresh`: accounts with an e-mail address, and logins that
-/// renew. `AccountDesk` handles them, as it does `POST /auth/{user}`.
+/// renew. `AccountService` handles them, as it does `POST /auth/{user}`.
 extension Shard {
     /// The longest body that these routes accept.
     private static var bodyBytesMax: Int { 16 * 1024 }
@@ -86,7 +87,7 @@ extension Shard {
         let ticket = awaitAnswer(line, shape)
         let isAsked = unsafe name.withUnsafeBytes { name in
             unsafe password.withUnsafeBytes { password in
-                unsafe askDesk(
+                unsafe sendLogin(
                     name, password, from: address, ticket: ticket, onlyKnown: form == .session,
                     isLocal: isNear, email: asked.email, form: form)
             }

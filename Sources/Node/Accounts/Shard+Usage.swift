@@ -1,3 +1,4 @@
+import Accounts
 import HTTPAPI
 import Storage
 import Identity
@@ -43,7 +44,7 @@ extension Shard {
         if isFull {
             accounts.usageDueMs = turn.nowMs
         } else if accounts.usageDueMs == nil {
-            accounts.usageDueMs = turn.nowMs + UsageBook.savedEveryMs
+            accounts.usageDueMs = turn.nowMs + UsageCounters.savedEveryMs
         }
     }
 

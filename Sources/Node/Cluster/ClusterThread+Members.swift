@@ -1,3 +1,4 @@
+import Accounts
 import Cluster
 import Engine
 import Glibc

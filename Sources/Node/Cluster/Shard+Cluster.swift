@@ -1,3 +1,4 @@
+import Accounts
 import Cluster
 import HTTPAPI
 import Identity
@@ -298,10 +299,10 @@ extension Shard {
     }
 
     private mutating func adopt(_ accounts: [[UInt8]]) {
-        guard let desk = unsafe self.accounts.desk else { return }
+        guard let service = unsafe self.accounts.service else { return }
         for encoded in accounts {
             guard let account = unsafe Account(encoded: encoded.span.bytes) else { continue }
-            unsafe desk.pointee.adopt(account)
+            unsafe service.pointee.adopt(account)
             announce(account)
         }
     }

@@ -1,3 +1,4 @@
+import Accounts
 import Storage
 import Keyspace
 import Machine
@@ -19,8 +20,8 @@ extension Shard {
         let place = unsafe state.pointee.loaded[number]
         let loaded = unsafe place.move()
         unsafe place.deallocate()
-        if let desk = unsafe accounts.desk {
-            for account in loaded.accounts { unsafe desk.pointee.adopt(account) }
+        if let service = unsafe accounts.service {
+            for account in loaded.accounts { unsafe service.pointee.adopt(account) }
         }
         unsafe store.open(
             loaded.keyspace, loaded.writer, waker: state.pointee.wakers[number],

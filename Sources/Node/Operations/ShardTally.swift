@@ -1,3 +1,4 @@
+import Accounts
 import Wire
 
 /// The counters of one shard. They are plain numbers that only this shard uses, so that counting

@@ -1,3 +1,4 @@
+import Accounts
 import Keyspace
 import Machine
 import RedisCommands

@@ -1,3 +1,4 @@
+import Accounts
 import Identity
 import Keyspace
 import Machine
@@ -147,7 +148,7 @@ extension Shard {
         let address = PeerAddress.of(transport.fd(of: line))
         let ticket = awaitAnswer(line, [])
         line.flags.insert(.servesManyKeys)
-        if unsafe !askDesk(name, secret, from: address, ticket: ticket, onlyKnown: true) {
+        if unsafe !sendLogin(name, secret, from: address, ticket: ticket, onlyKnown: true) {
             deliver(ticket) { shard, line, _ in shard.logInEnded(line, .busy) }
         }
     }

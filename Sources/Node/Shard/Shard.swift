@@ -1,3 +1,4 @@
+import Accounts
 import Buffers
 import Glibc
 import HTTPAPI
@@ -37,7 +38,7 @@ import Wire
     /// The subscribers, and the changes that are still to be sent to them.
     var streams: Streams
     /// Identifies who sends a request, and limits how many requests they may send.
-    var accounts: Accounts
+    var accounts: ShardAccounts
     /// State that all HTTP connections share.
     var http: HTTPState
     /// State that all RESP connections share.
@@ -106,7 +107,7 @@ import Wire
         unsafe storePlace = store
         peers = Peers(start.exchange)
         streams = unsafe Streams(start, store.pointee.feed)
-        accounts = Accounts(start)
+        accounts = ShardAccounts(start)
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
         unsafe resp = .allocate(capacity: 1)
         unsafe resp.initialize(
@@ -152,7 +153,7 @@ import Wire
             tendWaiting()
             endDecided()
             expireTimers()
-            unsafe accounts.desk?.pointee.summarize(nowMs: turn.nowMs)
+            unsafe accounts.service?.pointee.summarize(nowMs: turn.nowMs)
             saveUsage()
             if store.tend() { measureKeyspace() }
             tendCluster()
@@ -225,7 +226,7 @@ import Wire
         if !isLoading { wake(by: store.nextTimedSnapshotMs) }
         wake(by: accounts.usageDueMs)
         wake(by: transport.giveBackDueMs)
-        wake(by: unsafe accounts.desk?.pointee.summaryDueMs)
+        wake(by: unsafe accounts.service?.pointee.summaryDueMs)
         let timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
         guard unsafe state.pointee.shardCount > 1 else { return timeout }
         unsafe state.pointee.wakeFlags[number].fallAsleep()

@@ -1,3 +1,4 @@
+import Accounts
 import Storage
 import Glibc
 import Journal

@@ -1,3 +1,4 @@
+import Accounts
 import Buffers
 import Glibc
 import HTTP2
@@ -16,6 +17,24 @@ public enum Node {
     public static func run(_ configuration: Configuration) -> Int32 {
         do throws(SystemError) {
             return try serve(configuration)
+        } catch {
+            complain("\(error)")
+            return 1
+        }
+    }
+
+    /// `needletail token`. The result is the process's exit status.
+    public static func printToken(_ request: TokenRequest) -> Int32 {
+        TokenPrinter.run(request) { () throws(SystemError) in
+            try ClusterFile.read(request.directory)?.signingKey
+        }
+    }
+
+    /// `needletail migrate`. The result is the process's exit status.
+    public static func migrate(_ url: Options.Secret) -> Int32 {
+        do throws(Postgres.Failure) {
+            print(try Migrations.run(url))
+            return 0
         } catch {
             complain("\(error)")
             return 1
@@ -124,7 +143,7 @@ public enum Node {
         let origin = UInt64.random(in: .min ... .max)
         let owners = OwnerNumbers.make()
         let contentTypes = ContentTypes(seed: keyspace.seed)
-        let usage = UsageBook(shards: shardCount)
+        let usage = UsageCounters(shards: shardCount)
         let signingKey: [UInt8]
         if let file = cluster ?? (configuration.jwtSecret == nil ? door.alone : nil) {
             signingKey = file.signingKey

@@ -1,3 +1,4 @@
+import Accounts
 import Storage
 import Glibc
 import Keyspace
@@ -21,7 +22,7 @@ import Synchronization
     let registry: TableRegistry
     let owners: OwnerNumbers
     let contentTypes: ContentTypes
-    let usage: UsageBook
+    let usage: UsageCounters
     let accounts: AccountSettings
     /// Limits all requests with `--rate`, and only `/v1` requests without it.
     let rates: ServedRates

@@ -1,3 +1,4 @@
+import Accounts
 import Identity
 import Keyspace
 import Machine

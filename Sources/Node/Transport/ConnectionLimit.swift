@@ -1,3 +1,4 @@
+import Accounts
 import Buffers
 import Identity
 import Machine

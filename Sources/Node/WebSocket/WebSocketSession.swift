@@ -1,3 +1,4 @@
+import Accounts
 import HTTPAPI
 import Identity
 import Keyspace

@@ -1,10 +1,10 @@
-import Storage
-import Identity
-import Keyspace
+public import Storage
+public import Identity
+public import Keyspace
 import Machine
 
 /// The identity behind a request.
-enum Caller: Equatable {
+public enum Caller: Equatable {
     /// The request has no credential.
     case nobody
     /// The keyspace compares the principal's `owner`. Its `scopes` show whether this is an admin.
@@ -13,7 +13,8 @@ enum Caller: Equatable {
     case invalid
 
     /// The same identity in the form that the rules of tables use.
-    var asker: Asker {
+    @inlinable
+    public var asker: Asker {
         guard case .user(let principal) = self else { return .nobody }
         var rights: Asker.Rights = []
         if !principal.scopes.contains(.read) { rights.insert(.readsNothing) }
@@ -31,15 +32,15 @@ enum Caller: Equatable {
 }
 
 /// Why a credential is not accepted.
-enum TokenFault { case missing, noAdmin, noKey, ended, tooManyTopics, refused(TokenRefusal) }
+public enum TokenFault { case missing, noAdmin, noKey, ended, tooManyTopics, refused(TokenRefusal) }
 
 /// The credential state that all shards share.
-struct SharedCredentials: Sendable {
-    let ends = LoginEnds()
-    let grants: GrantRegistry
-    let keys: KeyRing
+public struct SharedCredentials: Sendable {
+    public let ends = LoginEnds()
+    public let grants: GrantRegistry
+    public let keys: KeyRing
 
-    init() {
+    public init() {
         grants = GrantRegistry()
         keys = KeyRing(grants)
     }
@@ -50,7 +51,7 @@ struct SharedCredentials: Sendable {
 /// A token that was verified before is found in the cache. Any other token costs an HMAC or two: tokens
 /// of our own are tried first, then those that the application signs. If it is valid, it also costs the locks
 /// of the registries of users and topics. Tokens that fail are not cached.
-struct TokenAuthenticator: ~Copyable {
+public struct TokenAuthenticator: ~Copyable {
     /// Tokens cached per shard. Each takes 521 bytes, which the kernel provides only when they are
     /// used.
     static let cachedTokensMax = 4096
@@ -64,16 +65,16 @@ struct TokenAuthenticator: ~Copyable {
     private var keysSeen = 0
     private var signatures = SignatureVerdicts()
     private let hasAdmin: Bool
-    private let shared: SharedCredentials
+    @usableFromInline let shared: SharedCredentials
     private var cache: TokenCache
     private var longTokens: TokenCache
     private var endsSeen = 0
-    private var endsTaken = 0
+    @usableFromInline var endsTaken = 0
     /// The API key whose use was recorded last, and when to record its use again.
     private var usedKey = OwnerNumbers.nobody
     private var usedAgainS: UInt64 = 0
     /// A user first seen in a token. Kept until `takeNewOwner` is called.
-    private var newOwner: (id: Identifier, name: [UInt8])?
+    @usableFromInline var newOwner: (id: Identifier, name: [UInt8])?
 
     /// `key` is from `SigningKey`. `hasAdmin`: there is an `ADMIN_PASSWORD`. A node that was started
     /// again without it has no user `admin`, even if somebody still has their token.
@@ -97,7 +98,7 @@ struct TokenAuthenticator: ~Copyable {
             seed: Randomness.sipKey())
     }
 
-    init(_ settings: AccountSettings) {
+    public init(_ settings: AccountSettings) {
         self.init(
             key: settings.jwtKey, formerKey: settings.formerKey, keys: settings.keys,
             expectations: settings.expectations, hasAdmin: settings.adminPassword != nil,
@@ -106,14 +107,15 @@ struct TokenAuthenticator: ~Copyable {
 
     /// Returns the user who was first seen since the last call. The caller must store the user,
     /// because stored records name their owner only by identifier.
-    mutating func takeNewOwner() -> (id: Identifier, name: [UInt8])? {
+    @inlinable
+    public mutating func takeNewOwner() -> (id: Identifier, name: [UInt8])? {
         guard newOwner != nil else { return nil }
         defer { newOwner = nil }
         return newOwner
     }
 
     /// Takes the values of the two headers; nil where the request has none.
-    mutating func caller(
+    public mutating func caller(
         authorization: RawSpan?, apiKey: RawSpan?, nowS: Int64, owners: OwnerNumbers
     ) -> Caller {
         if let apiKey { return caller(token: apiKey, nowS: nowS, owners: owners) }
@@ -127,7 +129,7 @@ struct TokenAuthenticator: ~Copyable {
     }
 
     /// Takes the token alone, as in `?access_token=`.
-    mutating func caller(token: RawSpan, nowS: Int64, owners: OwnerNumbers) -> Caller {
+    public mutating func caller(token: RawSpan, nowS: Int64, owners: OwnerNumbers) -> Caller {
         if shared.ends.changes != endsSeen { forgetEnded() }
         let nowS = UInt64(clamping: nowS)
         if token.byteCount <= cache.tokenBytesMax {
@@ -142,20 +144,20 @@ struct TokenAuthenticator: ~Copyable {
     }
 
     /// How many logins were revoked before their tokens expired.
-    @inline(__always)
-    var ends: Int { shared.ends.changes }
+    @inlinable @inline(__always)
+    public var ends: Int { shared.ends.changes }
 
     /// A login was renewed or has ended on another node. Returns the keys of needless records.
-    func apply(_ end: EndedLogins.End, nowS: Int64) -> [Identifier] {
+    public func apply(_ end: EndedLogins.End, nowS: Int64) -> [Identifier] {
         shared.ends.apply(end, nowS: UInt64(clamping: nowS))
     }
 
     /// Whether there are revocations that `takeEnds` has not returned yet. Their streams are still
     /// open.
-    var hasEnds: Bool { shared.ends.changes != endsTaken }
+    @inlinable public var hasEnds: Bool { shared.ends.changes != endsTaken }
 
     /// The revocations since the last call.
-    mutating func takeEnds() -> EarlyEnds { shared.ends.takeNew(since: &endsTaken) }
+    public mutating func takeEnds() -> EarlyEnds { shared.ends.takeNew(since: &endsTaken) }
 
     @inline(never)
     private mutating func forgetEnded() {
@@ -165,7 +167,7 @@ struct TokenAuthenticator: ~Copyable {
     }
 
     /// Why `caller` did not accept these header values.
-    func fault(authorization: RawSpan?, apiKey: RawSpan?, nowS: Int64) -> TokenFault {
+    public func fault(authorization: RawSpan?, apiKey: RawSpan?, nowS: Int64) -> TokenFault {
         if apiKey != nil { return .noKey }
         guard let authorization,
             case .bearer(let place) = AuthorizationHeader.parse(authorization)
@@ -173,7 +175,7 @@ struct TokenAuthenticator: ~Copyable {
         return fault(token: authorization.extracting(place), nowS: nowS)
     }
 
-    func fault(token: RawSpan, nowS: Int64) -> TokenFault {
+    public func fault(token: RawSpan, nowS: Int64) -> TokenFault {
         if APIKey.digest(of: token) != nil { return .noKey }
         let nowS = UInt64(clamping: nowS)
         switch verifier.verify(token, for: .access, nowS: nowS) {
@@ -250,10 +252,10 @@ struct TokenAuthenticator: ~Copyable {
     }
 
     /// Revokes a deleted API key. Every shard refuses it from the next request on.
-    func end(key: StoredKey) { shared.ends.end(key: key) }
+    public func end(key: StoredKey) { shared.ends.end(key: key) }
 
-    /// Verifies one of our refresh tokens. `AccountDesk` checks whether it was used before.
-    func refreshClaims(_ token: RawSpan, nowS: Int64) -> TokenVerdict {
+    /// Verifies one of our refresh tokens. `AccountService` checks whether it was used before.
+    public func refreshClaims(_ token: RawSpan, nowS: Int64) -> TokenVerdict {
         verifier.verify(token, for: .refresh, nowS: UInt64(clamping: nowS))
     }
 
@@ -301,7 +303,7 @@ struct TokenAuthenticator: ~Copyable {
 
     /// The public keys with which a worker must check the signature first, and their change
     /// counter. nil: the token is already known, or has no public-key signature.
-    mutating func keysToCheck(_ token: RawSpan, nowS: Int64) -> (PublicKeys, seen: Int)? {
+    public mutating func keysToCheck(_ token: RawSpan, nowS: Int64) -> (PublicKeys, seen: Int)? {
         if shared.ends.changes != endsSeen { forgetEnded() }
         let nowS = UInt64(clamping: nowS)
         let isKnown =
@@ -315,7 +317,7 @@ struct TokenAuthenticator: ~Copyable {
     }
 
     /// Keeps the worker's result, unless the public keys have changed since the check began.
-    mutating func add(_ token: [UInt8], isSigned: Bool, keysSeen: Int) {
+    public mutating func add(_ token: [UInt8], isSigned: Bool, keysSeen: Int) {
         if keysSeen == self.keysSeen { signatures.add(token, isSigned) }
     }
 

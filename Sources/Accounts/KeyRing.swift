@@ -1,6 +1,6 @@
 import Storage
-import Synchronization
-import Identity
+public import Synchronization
+public import Identity
 import Keyspace
 import Machine
 
@@ -10,7 +10,7 @@ import Machine
 /// A shard looks up an unknown key here and caches the result, as it does with tokens. Deleting a
 /// key is an `EarlyEnd`: every shard drops the key from its cache before it serves the next
 /// request.
-final class KeyRing: Sendable {
+public final class KeyRing: Sendable {
     /// The most keys of a node. Each takes about 400 bytes; `GrantRegistry` counts their topic
     /// lists.
     static let keysMax = 1_000_000
@@ -43,12 +43,12 @@ final class KeyRing: Sendable {
 
     private let state = Guarded(State())
     /// Whether `takeUnsaved` may return keys. A shard reads this each second, without the lock.
-    let hasUnsaved = Atomic(false)
+    public let hasUnsaved = Atomic(false)
     private let grants: GrantRegistry
 
     init(_ grants: GrantRegistry) { self.grants = grants }
 
-    var count: Int { state.withLock { $0.keys.count } }
+    public var count: Int { state.withLock { $0.keys.count } }
 
     // MARK: Asking
 
@@ -72,12 +72,12 @@ final class KeyRing: Sendable {
         }
     }
 
-    func key(_ id: Identifier) -> StoredKey? { state.withLock { $0.keys[id]?.key } }
+    public func key(_ id: Identifier) -> StoredKey? { state.withLock { $0.keys[id]?.key } }
 
     var identifiers: Set<Identifier> { Set(state.withLock { Array($0.keys.keys) }) }
 
     /// A user's keys, the oldest first.
-    func keys(of user: Identifier) -> [StoredKey] {
+    public func keys(of user: Identifier) -> [StoredKey] {
         state.withLock { state in
             (state.idsOfUser[user] ?? []).compactMap { state.keys[$0]?.key }
         }
@@ -86,7 +86,7 @@ final class KeyRing: Sendable {
     // MARK: Making and deleting
 
     /// Reserves room for a key that is about to be stored. Call `adopt` or `release` afterwards.
-    func reserve(for user: Identifier) -> Bool {
+    public func reserve(for user: Identifier) -> Bool {
         state.withLock { state in
             let under = state.reserved[user] ?? 0
             guard (state.idsOfUser[user]?.count ?? 0) + under < Self.keysOfUserMax,
@@ -97,7 +97,7 @@ final class KeyRing: Sendable {
         }
     }
 
-    func release(_ user: Identifier) {
+    public func release(_ user: Identifier) {
         state.withLock { Self.release(user, &$0) }
     }
 
@@ -108,7 +108,7 @@ final class KeyRing: Sendable {
 
     /// Adds a stored key: one that was just created, loaded at start, or received from another
     /// node.
-    func adopt(_ key: StoredKey, isReserved: Bool = false) {
+    public func adopt(_ key: StoredKey, isReserved: Bool = false) {
         state.withLock { state in
             if isReserved { Self.release(key.user, &state) }
             guard state.keys[key.id] == nil else { return }
@@ -124,7 +124,7 @@ final class KeyRing: Sendable {
 
     /// Removes a user's key. Shards that have cached it still accept it, so the caller must notify
     /// them. nil: the user has no such key.
-    func remove(_ id: Identifier, of user: Identifier) -> StoredKey? {
+    public func remove(_ id: Identifier, of user: Identifier) -> StoredKey? {
         state.withLock { state in
             guard let kept = state.keys[id], kept.key.user == user else { return nil }
             state.keys[id] = nil
@@ -138,7 +138,7 @@ final class KeyRing: Sendable {
     }
 
     /// Another node has deleted a key.
-    func remove(_ id: Identifier) {
+    public func remove(_ id: Identifier) {
         let user = state.withLock { $0.keys[id]?.key.user }
         if let user { _ = remove(id, of: user) }
     }
@@ -171,7 +171,7 @@ final class KeyRing: Sendable {
     }
 
     /// Keys whose time of last use is not stored yet.
-    func takeUnsaved(most: Int) -> [StoredKey] {
+    public func takeUnsaved(most: Int) -> [StoredKey] {
         state.withLock { state in
             let ids = state.toSave.prefix(most)
             state.toSave.subtract(ids)

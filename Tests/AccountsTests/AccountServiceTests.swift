@@ -4,16 +4,16 @@ import Machine
 import Synchronization
 import Testing
 
-@testable import Node
+@testable import Accounts
 
 let accountKey = Array("a signing key of thirty-two bytes, at least".utf8)
 let noonMs: UInt64 = 1_800_000_000_000
 let home = IPAddress("192.0.2.1")!
 let abroad = IPAddress("198.51.100.7")!
 
-/// A desk, the eventfd that its shard would wait at, and a clock that stands still.
+/// A service, the eventfd that its shard would wait at, and a clock that stands still.
 struct Front: ~Copyable {
-    var desk: AccountDesk
+    var service: AccountService
     let waker: Waker
     var elapsedS: UInt64 = 1000
 
@@ -25,7 +25,7 @@ struct Front: ~Copyable {
         settings.logins.cost = cost
         change(&settings)
         waker = try! Waker.make()
-        desk = AccountDesk(
+        service = AccountService(
             settings, waker: waker, log: Logger(level: .error, format: .text))
     }
 
@@ -36,7 +36,7 @@ struct Front: ~Copyable {
         let secret = Array(secret.utf8)
         return name.withUnsafeBytes { name in
             secret.withUnsafeBytes { secret in
-                desk.login(
+                service.login(
                     name: name, secret: secret, from: address, asker: asker, nowMs: noonMs,
                     monotonicNs: elapsedS * 1_000_000_000)
             }
@@ -47,7 +47,7 @@ struct Front: ~Copyable {
     mutating func answers(_ count: Int) -> [UInt64: LoginAnswer] {
         var answers: [UInt64: LoginAnswer] = [:]
         while true {
-            while let (asker, answer) = desk.nextAnswer(
+            while let (asker, answer) = service.nextAnswer(
                 nowMs: noonMs, monotonicNs: elapsedS * 1_000_000_000)
             {
                 #expect(answers[asker] == nil, "asker \(asker) was answered twice")
@@ -55,7 +55,7 @@ struct Front: ~Copyable {
             }
             if answers.count >= count { return answers }
             store()
-            if desk.hasWork { continue }
+            if service.hasWork { continue }
             var wait = pollfd(fd: waker.descriptor, events: Int16(POLLIN), revents: 0)
             guard poll(&wait, 1, 20_000) == 1 else {
                 Issue.record("no wake-up in 20 s; \(answers.count) of \(count) answers")
@@ -68,8 +68,8 @@ struct Front: ~Copyable {
 
     /// Plays the store, which takes every account.
     private mutating func store() {
-        while let record = desk.nextToStore() {
-            desk.storeEnded(
+        while let record = service.nextToStore() {
+            service.storeEnded(
                 record.serial, isStored: true, nowMs: noonMs, monotonicNs: elapsedS * 1_000_000_000)
         }
     }
@@ -96,15 +96,15 @@ extension LoginAnswer {
     var isAccepted: Bool { if case .accepted = self { true } else { false } }
 }
 
-@Suite("The desk for accounts") struct AccountDeskTests {
+@Suite("The account service") struct AccountServiceTests {
     @Test func `the first login makes the user, later ones need the same secret`() {
         var front = Front()
         #expect(front.ask("alice", "horse")?.isCreated == true)
         #expect(front.ask("alice", "horse")?.isAccepted == true)
         #expect(front.ask("alice", "Horse") == .wrongSecret)
         #expect(front.ask("alice", "horse")?.isAccepted == true)
-        #expect(front.desk.accountCount == 1)
-        #expect(front.desk.loginsUnderWay == 0)
+        #expect(front.service.accountCount == 1)
+        #expect(front.service.loginsUnderWay == 0)
     }
 
     @Test func `of eight who ask for a new name at once exactly one makes it`() {
@@ -116,7 +116,7 @@ extension LoginAnswer {
             let answers = front.answers(8).values
             #expect(answers.filter(\.isCreated).count == 1)
             #expect(answers.filter(\.isAccepted).count == 7)
-            #expect(front.desk.accountCount == 1)
+            #expect(front.service.accountCount == 1)
         }
     }
 
@@ -141,26 +141,27 @@ extension LoginAnswer {
             wins[Int(made.first!.key)] += 1
         }
         #expect(wins[0] + wins[1] == rounds)
-        #expect(front.desk.accountCount == rounds)
+        #expect(front.service.accountCount == rounds)
     }
 
     @Test func `whoever leaves while the account is stored has made it all the same`() {
         var front = Front()
         #expect(front.login("alice", "horse") == nil)
         while true {
-            _ = front.desk.nextAnswer(nowMs: noonMs, monotonicNs: 1)
-            if let record = front.desk.nextToStore() {
+            _ = front.service.nextAnswer(nowMs: noonMs, monotonicNs: 1)
+            if let record = front.service.nextToStore() {
                 #expect(Account(encoded: record.value.span.bytes)?.name.text == "alice")
                 #expect(record.onlyNew && record.key == Array("alice".utf8))
-                front.desk.forget(asker: 1)
-                front.desk.storeEnded(record.serial, isStored: true, nowMs: noonMs, monotonicNs: 1)
-                #expect(front.desk.nextAnswer(nowMs: noonMs, monotonicNs: 1) == nil)
+                front.service.forget(asker: 1)
+                front.service.storeEnded(
+                    record.serial, isStored: true, nowMs: noonMs, monotonicNs: 1)
+                #expect(front.service.nextAnswer(nowMs: noonMs, monotonicNs: 1) == nil)
                 break
             }
             var wait = pollfd(fd: front.waker.descriptor, events: Int16(POLLIN), revents: 0)
             #expect(poll(&wait, 1, 20_000) == 1)
         }
-        #expect(front.desk.accountCount == 1)
+        #expect(front.service.accountCount == 1)
         #expect(front.ask("alice", "horse")?.isAccepted == true)
     }
 
@@ -184,14 +185,14 @@ extension LoginAnswer {
         var front = Front { $0.adminPassword = Array("correct horse".utf8) }
         #expect(front.login("admin", "correct horse")?.isAccepted == true)
         #expect(front.login("admin", "correct hors") == .wrongSecret)
-        #expect(front.desk.accountCount == 0)
+        #expect(front.service.accountCount == 0)
     }
 
     @Test func `a forgotten asker is never answered and its number is free`() {
         var front = Front(cost: .standard)
         #expect(front.login("alice", "horse", asker: 1) == nil)
-        front.desk.forget(asker: 1)
-        #expect(front.desk.loginsUnderWay == 0)
+        front.service.forget(asker: 1)
+        #expect(front.service.loginsUnderWay == 0)
         #expect(front.login("bob", "battery", asker: 1) == nil)
         let answers = front.answers(1)
         #expect(answers.count == 1)
@@ -204,12 +205,12 @@ extension LoginAnswer {
     @Test func `the thread that hashes is started by the first hash`() {
         var front = Front { $0.adminPassword = Array("correct horse".utf8) }
         #expect(front.login("admin", "correct horse")?.isAccepted == true)
-        #expect(front.desk.hasWorker == false)
+        #expect(front.service.hasWorker == false)
         #expect(front.ask("alice", "horse")?.isCreated == true)
-        #expect(front.desk.hasWorker == true)
+        #expect(front.service.hasWorker == true)
     }
 
-    @Test func `a desk ends with hashes queued and waits for one at most`() {
+    @Test func `a service ends with hashes queued and waits for one at most`() {
         // The hashing thread has a low priority, so the time of a hash varies widely.
         let isSoon = (0..<5).contains { _ in endsBeforeItsQueueIsDone() }
         #expect(isSoon)
@@ -224,8 +225,8 @@ extension LoginAnswer {
             #expect(front.login("user\(asker)", "battery", asker: asker) == nil)
             #expect(front.login("user\(asker)", "battery", asker: 100 + asker) == nil)
         }
-        for asker in [UInt64(0), 3, 100, 105] { front.desk.forget(asker: asker) }
-        #expect(front.desk.loginsUnderWay == 24)
+        for asker in [UInt64(0), 3, 100, 105] { front.service.forget(asker: asker) }
+        #expect(front.service.loginsUnderWay == 24)
         let start = clock.now
         end(front)
         return clock.now - start < one * 7

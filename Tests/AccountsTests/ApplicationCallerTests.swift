@@ -3,7 +3,7 @@ import Keyspace
 import Testing
 
 @testable import Storage
-@testable import Node
+@testable import Accounts
 
 private let noonS = Int64(noonMs / 1000)
 

@@ -2,7 +2,7 @@ import Identity
 import Testing
 
 @testable import Storage
-@testable import Node
+@testable import Accounts
 
 private let noonS = Int64(noonMs / 1000)
 
@@ -44,7 +44,7 @@ private func token(_ name: String, _ change: (inout AccountSettings) -> Void = {
 }
 
 @Suite("Who a request speaks for") struct CallerTests {
-    @Test func `a token from the desk speaks for its user under one number`() {
+    @Test func `a token from the service speaks for its user under one number`() {
         var front = Front()
         var door = Door()
         let first = String(decoding: front.ask("alice", "horse")!.token!, as: UTF8.self)
@@ -147,4 +147,8 @@ private func token(_ name: String, _ change: (inout AccountSettings) -> Void = {
                 "character \(place)")
         }
     }
+}
+
+extension OwnerNumbers {
+    func text(_ number: UInt32) -> String { String(decoding: name(of: number), as: UTF8.self) }
 }

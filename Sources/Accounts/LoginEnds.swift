@@ -1,6 +1,6 @@
-import Identity
+public import Identity
 import Machine
-import Synchronization
+public import Synchronization
 
 /// A revocation of credentials that have not expired yet.
 enum EarlyEnd: Hashable {
@@ -18,7 +18,7 @@ enum EarlyEnd: Hashable {
 }
 
 /// The revocations that a shard has not seen yet.
-struct EarlyEnds {
+public struct EarlyEnds {
     private var logins: Set<UInt64> = []
     private var users: Set<Identifier> = []
     private var isOfEverybody = false
@@ -44,7 +44,7 @@ struct EarlyEnds {
 /// A revocation takes effect at once: a shard reads `changes` before it accepts a credential or
 /// delivers an event, so it sees every acknowledged revocation. This costs one load per token. A
 /// shard reads the revocations only when the counter has changed.
-final class LoginEnds: Sendable {
+public final class LoginEnds: Sendable {
     /// At this many revocations the older half is dropped.
     private static let recentMax = 4096
 
@@ -60,18 +60,18 @@ final class LoginEnds: Sendable {
     }
 
     private let state = Guarded(State())
-    private let count = Atomic<Int>(0)
+    @usableFromInline let count = Atomic<Int>(0)
 
     /// Increases with every revocation.
-    var changes: Int { count.load(ordering: .acquiring) }
+    @inlinable public var changes: Int { count.load(ordering: .acquiring) }
 
     func read<Answer: Sendable>(_ ask: (borrowing EndedLogins) -> Answer) -> Answer {
         state.withLock { ask($0.ended) }
     }
 
-    /// Returns the keys of the records that `end` makes needless. Only `AccountDesk` checks refresh
+    /// Returns the keys of the records that `end` makes needless. Only `AccountService` checks refresh
     /// tokens, so the shards are not notified of a renewal.
-    func apply(_ end: EndedLogins.End, nowS: UInt64) -> [Identifier] {
+    public func apply(_ end: EndedLogins.End, nowS: UInt64) -> [Identifier] {
         state.withLock { state in
             switch end {
             case .one(let login):
@@ -84,7 +84,7 @@ final class LoginEnds: Sendable {
     }
 
     /// Ends the logins that were made with another password than the account has now.
-    func adopt(_ account: Account) {
+    public func adopt(_ account: Account) {
         state.withLock { state in
             if state.ended.adopt(account) { note(.password(account.id), .user(account.id), &state) }
         }

@@ -1,5 +1,5 @@
-import Identity
-import Machine
+public import Identity
+public import Machine
 import Synchronization
 
 /// The usage counts of `/v1` that are not yet saved to the users' records.
@@ -7,20 +7,21 @@ import Synchronization
 /// Each shard counts on its own page, under a lock that is contended only by reads of `/usage`.
 /// Every few seconds a shard saves its counts, so the disk gets one write per user, not one per
 /// request. Unsaved counts are lost if the process is killed.
-final class UsageBook: Sendable {
+public final class UsageCounters: Sendable {
     /// Users on one page. When there are more, the page is saved early.
-    static let usersMax = 16_384
-    static let savedEveryMs: UInt64 = 10_000
+    @inlinable static var usersMax: Int { 16_384 }
+    public static let savedEveryMs: UInt64 = 10_000
 
-    private let pages: [Guarded<[UInt32: UsageCounts]>]
+    @usableFromInline let pages: [Guarded<[UInt32: UsageCounts]>]
     /// How many shards have done their final save, and how many saves are in flight.
     private let closed = Atomic<Int>(0)
     private let underWay = Atomic<Int>(0)
 
-    init(shards: Int) { pages = (0..<shards).map { _ in Guarded([:]) } }
+    public init(shards: Int) { pages = (0..<shards).map { _ in Guarded([:]) } }
 
     /// Adds to a user's counts. Returns whether it is time to save them.
-    func count(_ counts: UsageCounts, of owner: UInt32, on shard: Int) -> Bool {
+    @inlinable
+    public func count(_ counts: UsageCounts, of owner: UInt32, on shard: Int) -> Bool {
         pages[shard].withLock { page in
             page[owner, default: UsageCounts()] += counts
             return page.count >= Self.usersMax
@@ -28,7 +29,7 @@ final class UsageBook: Sendable {
     }
 
     /// The owner's unsaved counts, summed over all shards.
-    func unsaved(of owner: UInt32) -> UsageCounts {
+    public func unsaved(of owner: UInt32) -> UsageCounts {
         var sum = UsageCounts()
         for page in pages { sum += page.withLock { $0[owner] ?? UsageCounts() } }
         return sum
@@ -37,7 +38,7 @@ final class UsageBook: Sendable {
     func userCount(on shard: Int) -> Int { pages[shard].withLock { $0.count } }
 
     /// Removes some of a shard's counts. The caller must send them to their records.
-    func take(from shard: Int, most: Int) -> [(owner: UInt32, counts: UsageCounts)] {
+    public func take(from shard: Int, most: Int) -> [(owner: UInt32, counts: UsageCounts)] {
         pages[shard].withLock { page in
             let taken = page.prefix(most).map { (owner: $0.key, counts: $0.value) }
             for one in taken { page[one.owner] = nil }
@@ -47,15 +48,17 @@ final class UsageBook: Sendable {
 
     // MARK: The end
 
-    func sent() { underWay.add(1, ordering: .relaxed) }
+    public func sent() { underWay.add(1, ordering: .relaxed) }
 
     /// Counts a finished save. Returns true if no more are in flight.
-    func arrived() -> Bool { underWay.subtract(1, ordering: .acquiringAndReleasing).newValue == 0 }
+    public func arrived() -> Bool {
+        underWay.subtract(1, ordering: .acquiringAndReleasing).newValue == 0
+    }
 
-    func close() { closed.add(1, ordering: .sequentiallyConsistent) }
+    public func close() { closed.add(1, ordering: .sequentiallyConsistent) }
 
     /// Whether every shard has done its final save, and all counts are stored.
-    var isClosed: Bool {
+    public var isClosed: Bool {
         closed.load(ordering: .sequentiallyConsistent) >= pages.count
             && underWay.load(ordering: .sequentiallyConsistent) == 0
     }

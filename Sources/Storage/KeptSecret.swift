@@ -1,23 +1,29 @@
 import Glibc
-import Machine
+public import Machine
 
 /// Random bytes made at a node's first start and kept in its directory, in a file that only its
 /// user may read.
 ///
 /// The file begins with eight bytes that name its format. It is created by a rename after a sync,
 /// so it is either complete or missing. Anything else is damage.
-struct KeptSecret {
-    let name: String
+public struct KeptSecret: Sendable {
+    public let name: String
     let signature: [UInt8]
     let bytes: Int
 
-    enum Found {
+    public init(name: String, signature: [UInt8], bytes: Int) {
+        self.name = name
+        self.signature = signature
+        self.bytes = bytes
+    }
+
+    public enum Found {
         case secret([UInt8])
         case damaged
     }
 
     /// Reads the file in `directory`, or makes it if there is none.
-    func open(_ directory: String) throws(SystemError) -> Found {
+    public func open(_ directory: String) throws(SystemError) -> Found {
         let path = directory + "/" + name
         let fd = unsafe Glibc.open(path, O_RDONLY | O_CLOEXEC | O_NOFOLLOW)
         if fd < 0 {

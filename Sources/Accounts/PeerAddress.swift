@@ -1,12 +1,12 @@
 import Glibc
-import Identity
+public import Identity
 
 /// Reads a connection's peer address from the kernel. Few requests need the address, so connections
 /// do not store it.
-enum PeerAddress {
+public enum PeerAddress {
     /// Returns `::` if the peer is gone or has no address. The login throttle then counts all
     /// such peers as one, which is harmless: they receive no replies.
-    static func of(_ fd: Int32) -> IPAddress {
+    public static func of(_ fd: Int32) -> IPAddress {
         var storage = sockaddr_storage()
         var length = socklen_t(MemoryLayout<sockaddr_storage>.size)
         let result = unsafe withUnsafeMutablePointer(to: &storage) { pointer in

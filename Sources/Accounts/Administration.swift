@@ -1,24 +1,24 @@
 import Storage
-import Identity
-import Keyspace
+public import Identity
+public import Keyspace
 import Machine
 import Wire
 
-/// An internal record that `AccountDesk` needs to store. `storeEnded` reports the result.
-struct DeskRecord {
-    let serial: UInt64
-    let table: TableNumber
-    let key: [UInt8]
-    let value: [UInt8]
-    let onlyNew: Bool
+/// An internal record that `AccountService` needs to store. `storeEnded` reports the result.
+public struct AccountRecord {
+    public let serial: UInt64
+    public let table: TableNumber
+    public let key: [UInt8]
+    public let value: [UInt8]
+    public let onlyNew: Bool
     /// 0: it does not expire.
-    var ttlMs: Int64 = 0
+    public var ttlMs: Int64 = 0
     /// Whether it may take the memory that is kept for the admin.
-    var usesReserve = false
+    public var usesReserve = false
 }
 
-/// An account operation other than a login, for `AccountDesk`.
-enum AccountOrder: BitwiseCopyable {
+/// An account operation other than a login, for `AccountService`.
+public enum AccountOrder: BitwiseCopyable {
     case logOut(LogOut)
     /// A refresh token that verified.
     case renew(Claims)
@@ -27,18 +27,28 @@ enum AccountOrder: BitwiseCopyable {
 }
 
 /// Ends the client's own login, or all logins of the user.
-struct LogOut: BitwiseCopyable {
-    let login: Identifier
-    let user: Identifier
+public struct LogOut: BitwiseCopyable {
+    public let login: Identifier
+    public let user: Identifier
     /// When the login's token expires.
-    let expiresAtS: UInt64
+    public let expiresAtS: UInt64
     let everywhere: Bool
     /// The value of `LoginEnds.changes` when the token was accepted.
     let endsSeen: Int
+
+    public init(
+        login: Identifier, user: Identifier, expiresAtS: UInt64, everywhere: Bool, endsSeen: Int
+    ) {
+        self.login = login
+        self.user = user
+        self.expiresAtS = expiresAtS
+        self.everywhere = everywhere
+        self.endsSeen = endsSeen
+    }
 }
 
-/// What `AccountDesk` does after a record is stored.
-enum DeskStep {
+/// What `AccountService` does after a record is stored.
+enum AccountStep {
     /// Applies the changed account. Its logins are revoked, unless it was made active.
     case adopt(Account, asker: UInt64)
     /// Sends the answer that waited for the record.
@@ -46,12 +56,14 @@ enum DeskStep {
 }
 
 /// Administers accounts and ends logins. Each change is stored before it is acknowledged.
-extension AccountDesk {
+extension AccountService {
     /// The most users on one page.
-    static let usersPerPageMax = 1000
+    public static let usersPerPageMax = 1000
 
     /// nil: `nextAnswer` will have the answer.
-    mutating func carryOut(_ order: AccountOrder, asker: UInt64, nowMs: UInt64) -> LoginAnswer? {
+    public mutating func carryOut(_ order: AccountOrder, asker: UInt64, nowMs: UInt64)
+        -> LoginAnswer?
+    {
         switch order {
         case .logOut(let asked):
             let nowS = nowMs / 1000
@@ -101,7 +113,7 @@ extension AccountDesk {
         }
     }
 
-    private mutating func store(_ account: Account, then step: DeskStep) {
+    private mutating func store(_ account: Account, then step: AccountStep) {
         var name: [UInt8] = []
         account.name.append(to: &name)
         append(ReservedTable.accounts, name, account.encoded, usesReserve: true, then: step)
@@ -109,7 +121,7 @@ extension AccountDesk {
 
     /// Revokes one login, or all logins of a user. `lifetimeS` is the longest lifetime of their
     /// tokens. The answer waits until the revocation is stored.
-    mutating func end(
+    public mutating func end(
         _ login: Identifier?, of user: Identifier, nowMs: UInt64,
         lifetimeS: UInt64 = Token.lifetimeMaxS, isBan: Bool = false, then answer: LoginAnswer,
         asker: UInt64
@@ -142,17 +154,17 @@ extension AccountDesk {
 
     private mutating func append(
         _ table: TableNumber, _ key: [UInt8], _ value: [UInt8], ttlMs: Int64 = 0,
-        usesReserve: Bool, then step: DeskStep
+        usesReserve: Bool, then step: AccountStep
     ) {
         lastStep += 1
         steps[lastStep] = step
         records.append(
-            DeskRecord(
+            AccountRecord(
                 serial: lastStep, table: table, key: key, value: value, onlyNew: false,
                 ttlMs: ttlMs, usesReserve: usesReserve))
     }
 
-    /// Runs the next step after the store has written or refused a `DeskRecord`. False: the serial
+    /// Runs the next step after the store has written or refused a `AccountRecord`. False: the serial
     /// belongs to an account that `Logins` created.
     mutating func stepEnded(_ serial: UInt64, isStored: Bool, nowMs: UInt64) -> Bool {
         guard let step = steps.removeValue(forKey: serial) else { return false }
@@ -191,7 +203,7 @@ extension AccountDesk {
 
 extension Account {
     /// The account as JSON, for its own user.
-    var shownToUser: [UInt8] {
+    public var shownToUser: [UInt8] {
         let address = email.map { "\"\(String(decoding: $0.text, as: UTF8.self))\"" } ?? "null"
         return Array(
             """
@@ -210,7 +222,7 @@ extension Account {
     }
 
     /// The account as JSON, for the admin. Names need no escapes.
-    var shown: [UInt8] {
+    public var shown: [UInt8] {
         var text = Array("{\"name\":\"\(name.text)\",\"id\":\"\(id.text)\",\"is_active\":".utf8)
         text += Array((state == .active ? "true" : "false").utf8)
         if state == .deleted { text += Array(",\"is_deleted\":true".utf8) }

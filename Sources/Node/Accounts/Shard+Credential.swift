@@ -1,31 +1,10 @@
+import Accounts
 import HTTPAPI
 import Storage
 import Identity
 import Keyspace
 import Machine
 import Wire
-
-/// The identity of a stream or a WebSocket, and when it expires.
-struct Credential: BitwiseCopyable {
-    var asker = Asker.nobody
-    /// In milliseconds since 1970.
-    var endsAtMs = Int64.max
-    /// The lower half of the login's identifier, which is random.
-    var login: UInt64 = 0
-
-    /// How long before the credential expires the client is asked to renew it.
-    static let noticeMs: Int64 = 30_000
-
-    /// The current identity; `.nobody` once the token has expired.
-    func asker(atMs nowMs: Int64) -> Asker { nowMs < endsAtMs ? asker : .nobody }
-
-    func isEnded(by ends: EarlyEnds, _ owners: OwnerNumbers) -> Bool {
-        asker.isSignedIn
-            && ends.revoke(
-                login: login, of: owners.identifier(of: asker.principal.rawValue),
-                opensTopics: asker.rights.contains(.opensTopics))
-    }
-}
 
 extension Shard {
     /// Authenticates a new stream or WebSocket by a header field, or by `?access_token=` where a

@@ -2,10 +2,10 @@ import Glibc
 import Identity
 import Machine
 import Options
-import TestBytes
 import Testing
 
-@testable import Node
+@testable import Accounts
+@testable import Storage
 
 /// A directory of one test, gone with it.
 private struct Folder: ~Copyable {

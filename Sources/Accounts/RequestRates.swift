@@ -1,17 +1,17 @@
-import Identity
-import Machine
-import Options
+public import Identity
+public import Machine
+public import Options
 
 /// Limits the requests of each user or address to `--rate`.
 ///
 /// All shards share one count, because the connections of a user may be on any shard. They use it
 /// under a lock that is held for a few dozen instructions.
-final class RequestRates: Sendable {
+public final class RequestRates: Sendable {
     /// Users and addresses counted at a time, 16 bytes each. When there are more, the one closest
     /// to its full allowance is forgotten.
     private static let principalsMax = 64 * 1024
 
-    private let buckets: Guarded<RateBuckets>
+    @usableFromInline let buckets: Guarded<RateBuckets>
 
     init(_ limit: RateLimit?) {
         guard let limit else { fatalError("the options accepted an invalid rate") }
@@ -20,28 +20,31 @@ final class RequestRates: Sendable {
     }
 
     /// Counts one request.
-    func take(_ subject: RateSubject, nowNs: UInt64) -> RateVerdict {
+    @inlinable
+    public func take(_ subject: RateSubject, nowNs: UInt64) -> RateVerdict {
         buckets.withLock { $0.take(subject, nowNs: nowNs) }
     }
 
     /// Counts as many of `count` requests as the rate allows, and returns their number.
-    func take(upTo count: Int, _ subject: RateSubject, nowNs: UInt64) -> Int {
+    @inlinable
+    public func take(upTo count: Int, _ subject: RateSubject, nowNs: UInt64) -> Int {
         buckets.withLock { $0.take(upTo: count, subject, nowNs: nowNs) }
     }
 
     /// Refunds requests that were counted but not served.
-    func refund(_ count: Int, _ subject: RateSubject, nowNs: UInt64) {
+    @inlinable
+    public func refund(_ count: Int, _ subject: RateSubject, nowNs: UInt64) {
         buckets.withLock { $0.refund(count, subject, nowNs: nowNs) }
     }
 }
 
 /// The rate limiter, and which requests it counts.
-struct ServedRates: Sendable {
-    let buckets: RequestRates
+public struct ServedRates: Sendable {
+    public let buckets: RequestRates
     /// True if `--rate` was given: all requests are counted. Otherwise only `/v1` requests are.
-    let countsAll: Bool
+    public let countsAll: Bool
 
-    init(_ rate: Rate?) {
+    public init(_ rate: Rate?) {
         buckets = RequestRates(
             rate.map {
                 RateLimit(

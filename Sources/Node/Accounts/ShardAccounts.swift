@@ -1,10 +1,11 @@
+import Accounts
 import Identity
 
 /// Identifies who sends a request, and limits how many requests they may send.
-@safe struct Accounts: ~Copyable {
+@safe struct ShardAccounts: ~Copyable {
     var authenticator: TokenAuthenticator
     let keyRing: KeyRing
-    let usage: UsageBook
+    let usage: UsageCounters
     /// Set with `DATABASE_URL`. Accounts, API keys and usage then go to the database instead of the
     /// node's own tables.
     let database: DatabaseExchange?
@@ -14,7 +15,7 @@ import Identity
     /// Counts requests against `--rate`.
     let rates: ServedRates
     /// Handles logins. Only shard 0 has it.
-    let desk: UnsafeMutablePointer<AccountDesk>?
+    let service: UnsafeMutablePointer<AccountService>?
     /// Checks public-key signatures of tokens. nil without `--token-keys`.
     let signatures: UnsafeMutablePointer<SignatureChecks>?
     /// In a cluster: the serials of accounts that are being stored. Until they are stored, this
@@ -41,12 +42,13 @@ import Identity
             unsafe signatures = nil
         }
         guard start.number == 0 else {
-            unsafe desk = nil
+            unsafe service = nil
             return
         }
-        let place = UnsafeMutablePointer<AccountDesk>.allocate(capacity: 1)
+        let place = UnsafeMutablePointer<AccountService>.allocate(capacity: 1)
         unsafe place.initialize(
-            to: AccountDesk(start.accounts, waker: start.state.pointee.wakers[0], log: start.log))
-        unsafe desk = unsafe place
+            to: AccountService(start.accounts, waker: start.state.pointee.wakers[0], log: start.log)
+        )
+        unsafe service = unsafe place
     }
 }

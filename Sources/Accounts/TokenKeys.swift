@@ -1,7 +1,7 @@
 import Glibc
 import Identity
 import Keyspace
-import Machine
+public import Machine
 import Synchronization
 
 /// The public keys of `--token-keys`, for all shards.
@@ -9,7 +9,7 @@ import Synchronization
 /// A login service rotates its keys, so they are reloaded every 15 minutes. A token with an unknown
 /// key also triggers a reload, but at most once a minute, because anybody can send such a token. If
 /// a reload fails, the current keys stay valid.
-final class TokenKeys: Sendable {
+public final class TokenKeys: Sendable {
     static let refreshMs: Int32 = 15 * 60_000
     static let refreshAtMostEveryMs: UInt64 = 60_000
 
@@ -18,7 +18,7 @@ final class TokenKeys: Sendable {
     private let ends: LoginEnds
     private let waker: Waker
     /// Checks signatures, for all shards.
-    let worker: WorkerPool
+    public let worker: WorkerPool
     private let keys: Guarded<PublicKeys>
     private let count = Atomic<Int>(0)
     private let isWanted = Atomic<Bool>(false)
@@ -28,7 +28,7 @@ final class TokenKeys: Sendable {
 
     /// Loads the keys and starts a thread that reloads them. An error in this first load stops the
     /// node from starting, because later it would go unnoticed.
-    static func start(
+    public static func start(
         _ source: String, _ log: Logger, _ ends: LoginEnds
     ) throws(SystemError) -> TokenKeys {
         let keys: PublicKeys
@@ -46,7 +46,7 @@ final class TokenKeys: Sendable {
         return made
     }
 
-    static func whyUnreadable(_ source: String) -> String? {
+    public static func whyUnreadable(_ source: String) -> String? {
         do throws(Unreadable) {
             _ = try read(source)
             return nil

@@ -1,12 +1,10 @@
 import Glibc
-import HTTPAPI
-import Identity
+public import Identity
 import Machine
-import Wire
 
 /// The queues between the shards and the thread that talks to PostgreSQL.
-final class DatabaseExchange: Sendable {
-    enum Work {
+public final class DatabaseExchange: Sendable {
+    public enum Work: Sendable {
         /// Stores a new or changed account. `former` is nil for a new one.
         case store(Account, former: Account?)
         /// `KeyRing` has reserved room for the key.
@@ -15,17 +13,38 @@ final class DatabaseExchange: Sendable {
         case showUsage(UsageHistory.View, owner: UInt32)
     }
 
-    struct Request {
-        let work: Work
-        let user: Identifier
-        let shard: Int
-        /// The ticket of the pending reply. For an account, its serial in `AccountDesk`.
-        let ticket: UInt64
+    public struct Request: Sendable {
+        public let work: Work
+        public let user: Identifier
+        public let shard: Int
+        /// The ticket of the pending reply. For an account, its serial in `AccountService`.
+        public let ticket: UInt64
+
+        public init(work: Work, user: Identifier, shard: Int, ticket: UInt64) {
+            self.work = work
+            self.user = user
+            self.shard = shard
+            self.ticket = ticket
+        }
     }
 
-    enum Answer {
-        case reply(ticket: UInt64, HTTPStatus, AnswerExtras, body: [UInt8])
-        /// `stored` and `adopt` go to `AccountDesk` on shard 0.
+    /// How a client's request ended.
+    public enum Reply: Sendable {
+        /// The new key as JSON, with its secret.
+        case keyAdded([UInt8])
+        /// The database can't store the key's name or topics.
+        case keyRefused
+        case keyDeleted
+        case noSuchKey
+        /// The user's history as JSON.
+        case usage([UInt8])
+        /// The database does not answer. A change may or may not have been made.
+        case away
+    }
+
+    public enum Answer: Sendable {
+        case reply(Request, Reply)
+        /// `stored` and `adopt` go to `AccountService` on shard 0.
         case stored(serial: UInt64, isStored: Bool)
         case adopt([Account])
     }
@@ -36,10 +55,6 @@ final class DatabaseExchange: Sendable {
     private static let requestsOfUserMax = 32
     /// Answers that a shard takes in one turn. One may be a page of accounts.
     private static let answersPerTurn = 8
-
-    static var away: ErrorText {
-        "The database of accounts does not answer: try again. A change may or may not have been made"
-    }
 
     private struct State {
         var requests: [Request] = []
@@ -60,7 +75,7 @@ final class DatabaseExchange: Sendable {
         state = Guarded(State(answers: shardWakers.map { _ in [] }))
     }
 
-    var isAway: Bool {
+    public var isAway: Bool {
         get { state.withLock { $0.isAway } }
         set { state.withLock { $0.isAway = newValue } }
     }
@@ -68,7 +83,8 @@ final class DatabaseExchange: Sendable {
     // MARK: For shards
 
     /// False: the database is unreachable or the queue is full, and there will be no answer.
-    func submit(_ request: Request) -> Bool {
+    public func submit(_ request: Request) -> Bool {
+        invariant(shardWakers.indices.contains(request.shard), "a request of an unknown shard")
         let isTaken = state.withLock { state in
             guard !state.isAway, state.requests.count < Self.requestsMax,
                 state.requests.count(where: { $0.user == request.user }) < Self.requestsOfUserMax
@@ -80,7 +96,7 @@ final class DatabaseExchange: Sendable {
         return isTaken
     }
 
-    func takeAnswers(for shard: Int) -> [Answer] {
+    public func takeAnswers(for shard: Int) -> [Answer] {
         let taken = state.withLock { state -> [Answer] in
             // An empty result would share its buffer with the queue.
             if state.answers[shard].isEmpty { return [] }

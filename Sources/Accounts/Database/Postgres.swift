@@ -3,13 +3,13 @@ import Machine
 import Options
 
 /// One connection to PostgreSQL. Its calls block, so no shard makes them.
-@safe final class Postgres {
-    struct Failure: Error, CustomStringConvertible {
+@safe public final class Postgres {
+    public struct Failure: Error, CustomStringConvertible {
         let reason: String
         /// The SQLSTATE; empty if the server did not answer.
-        var state = ""
+        public var state = ""
 
-        var description: String { "DATABASE_URL: \(reason)" }
+        public var description: String { "DATABASE_URL: \(reason)" }
 
         /// The server refused a value (class 22) or a row (class 23). The connection is still good.
         var isAboutData: Bool { state.hasPrefix("22") || state.hasPrefix("23") }

@@ -1,18 +1,19 @@
 import Glibc
 import Identity
-import Machine
-import Options
+public import Machine
+public import Options
+public import Storage
 
 /// The key that signs tokens: the operator's `JWT_SECRET`, or one made at the first start and kept
 /// in `--dir`, so that tokens outlive a restart.
 ///
 /// A damaged file stops the start. Otherwise every user's token would become invalid without a
 /// message.
-enum SigningKey {
-    static let file = KeptSecret(
+public enum SigningKey {
+    public static let file = KeptSecret(
         name: "jwt-key", signature: Array("NTLJWT1\n".utf8), bytes: 32)
 
-    static func open(
+    public static func open(
         configured: Options.Secret?, directory: String
     ) throws(SystemError) -> [UInt8] {
         guard let configured else { return try kept(directory) }

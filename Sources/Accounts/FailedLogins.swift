@@ -6,17 +6,17 @@ import Machine
 ///
 /// A flood of guesses must not fill the disk. So only the first failures of a minute get a line
 /// each. One more line counts the rest of that minute.
-struct FailedLogins {
+@usableFromInline struct FailedLogins {
     /// At most 100,000 lines a week, about 12 MB.
     static let linesMax = 10
-    static let spanMs: UInt64 = 60_000
+    @inlinable static var spanMs: UInt64 { 60_000 }
 
-    private var startMs: UInt64 = 0
+    @usableFromInline var startMs: UInt64 = 0
     private var lines = 0
-    private var unlisted = 0
+    @usableFromInline var unlisted = 0
 
     /// When the summary of unlogged failures is due; nil if there are none.
-    var dueMs: UInt64? { unlisted > 0 ? startMs + Self.spanMs : nil }
+    @inlinable var dueMs: UInt64? { unlisted > 0 ? startMs + Self.spanMs : nil }
 
     /// Whether this failure gets a line of its own. Call `takeRest` first, so that the count of a
     /// finished minute is not delayed.

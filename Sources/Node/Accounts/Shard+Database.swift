@@ -1,3 +1,4 @@
+import Accounts
 import HTTPAPI
 import Storage
 import Identity
@@ -16,23 +17,23 @@ extension Shard {
         if database.submit(.init(work: work, user: user, shard: number, ticket: ticket)) {
             return true
         }
-        let sentence = database.isAway ? DatabaseExchange.away : .tooBusy
+        let sentence = database.isAway ? ErrorText.databaseAway : .tooBusy
         sendAnswer(
             .serviceUnavailable, AnswerExtras(retryAfterS: 1), sentence.body, to: number,
             ticket: ticket)
         return false
     }
 
-    /// Sends a record of `AccountDesk` to the database. False: it belongs in the node's own store.
-    mutating func storeInDatabase(_ record: DeskRecord) -> Bool {
+    /// Sends a record of `AccountService` to the database. False: it belongs in the node's own store.
+    mutating func storeInDatabase(_ record: AccountRecord) -> Bool {
         guard let database = accounts.database, record.table == ReservedTable.accounts,
-            let desk = unsafe accounts.desk
+            let service = unsafe accounts.service
         else { return false }
         let encoded = record.value
         guard let account = unsafe Account(encoded: encoded.span.bytes) else {
-            fatalError("the desk has made an account that can't be read")
+            fatalError("the service has made an account that can't be read")
         }
-        let former = unsafe desk.pointee.logins.account(named: account.name)
+        let former = unsafe service.pointee.logins.account(named: account.name)
         let request = DatabaseExchange.Request(
             work: .store(account, former: former), user: account.id, shard: number,
             ticket: record.serial)
@@ -45,8 +46,7 @@ extension Shard {
         guard let database = accounts.database else { return }
         for answer in database.takeAnswers(for: number) {
             switch answer {
-            case .reply(let ticket, let status, let extras, let body):
-                sendAnswer(status, extras, body, to: number, ticket: ticket)
+            case .reply(let request, let reply): sendAnswer(to: request, reply)
             case .stored(let serial, let isStored):
                 accountStored(serial, isStored ? .created : .serviceUnavailable)
             case .adopt(let changed): adoptFromDatabase(changed)
@@ -54,16 +54,33 @@ extension Shard {
         }
     }
 
+    private mutating func sendAnswer(
+        to request: DatabaseExchange.Request, _ reply: DatabaseExchange.Reply
+    ) {
+        let (status, body): (HTTPStatus, [UInt8]) =
+            switch reply {
+            case .keyAdded(let key): (.created, key)
+            case .keyRefused: (.badRequest, ErrorText.keyNotStorable.body)
+            case .keyDeleted: (.noContent, [])
+            case .noSuchKey: (.notFound, ErrorText.noSuchAPIKey.body)
+            case .usage(let history): (.ok, history)
+            case .away: (.serviceUnavailable, ErrorText.databaseAway.body)
+            }
+        var extras = AnswerExtras(retryAfterS: status == .serviceUnavailable ? 1 : 0, noStore: true)
+        if case .showUsage(_, let owner) = request.work { extras.quotaOwner = owner }
+        sendAnswer(status, extras, body, to: number, ticket: request.ticket)
+    }
+
     private mutating func adoptFromDatabase(_ changed: [Account]) {
-        guard let desk = unsafe accounts.desk else { return }
+        guard let service = unsafe accounts.service else { return }
         // Apply the accounts that were loaded at start first, because these changes are newer.
         if isLoading { takeLoaded() }
         for account in changed {
-            let former = unsafe desk.pointee.logins.account(named: account.name)
-            unsafe desk.pointee.adopt(account)
+            let former = unsafe service.pointee.logins.account(named: account.name)
+            unsafe service.pointee.adopt(account)
             announce(account)
             guard account.state != .active, account.state != former?.state else { continue }
-            unsafe desk.pointee.end(
+            unsafe service.pointee.end(
                 nil, of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,
                 asker: LoginAnswer.nobody)
         }

@@ -1,15 +1,19 @@
 import Glibc
 import Identity
-import Machine
+public import Machine
 public import Options
+import Storage
 
 /// `needletail token`: signs a token as an application's backend does, beside a running node or without
 /// one.
 public enum TokenPrinter {
-    /// The process's exit status.
-    public static func run(_ request: TokenRequest) -> Int32 {
+    /// The process's exit status. `clusterKey` reads the signing key of the cluster, if the node is in one.
+    public static func run(_ request: TokenRequest, clusterKey: () throws(SystemError) -> [UInt8]?)
+        -> Int32
+    {
         do throws(SystemError) {
-            let key = try key(request)
+            let shared = request.secret == nil ? try clusterKey() : nil
+            let key = if let shared { shared } else { try Self.key(request) }
             guard let signer = unsafe TokenSigner(key: key.span.bytes) else { return 1 }
             let made = ApplicationClaims.Made(
                 subject: Array(request.subject.utf8),
@@ -24,9 +28,6 @@ public enum TokenPrinter {
     }
 
     private static func key(_ request: TokenRequest) throws(SystemError) -> [UInt8] {
-        if request.secret == nil, let cluster = try ClusterFile.read(request.directory) {
-            return cluster.signingKey
-        }
         // Only the node creates a key. A directory without one is the wrong directory.
         let path = request.directory + "/" + SigningKey.file.name
         if request.secret == nil, unsafe access(path, F_OK) != 0 {

@@ -9,29 +9,22 @@ public enum Migrations {
     /// An advisory lock is identified by a number. This one spells "needleta".
     private static let lock = 0x6E65_6564_6C65_7461
 
-    /// The result is the process's exit status.
-    public static func run(_ url: Options.Secret) -> Int32 {
-        do throws(Postgres.Failure) {
-            let postgres = try Postgres(url)
-            try postgres.connect()
-            try postgres.run(
-                "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(\(lock))",
-                timeoutMs: timeoutMs)
-            let found = try version(postgres)
-            for done in found..<latest {
-                let sql = unsafe String(cString: postgres_migration(Int32(done + 1)))
-                try postgres.run(sql, timeoutMs: timeoutMs)
-            }
-            try postgres.run("COMMIT")
-            print(
-                found == latest
-                    ? "The database is at version \(latest) already."
-                    : "The database went from version \(found) to \(latest).")
-            return 0
-        } catch {
-            Node.complain("\(error)")
-            return 1
+    /// Returns a sentence that says what was done.
+    public static func run(_ url: Options.Secret) throws(Postgres.Failure) -> String {
+        let postgres = try Postgres(url)
+        try postgres.connect()
+        try postgres.run(
+            "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(\(lock))",
+            timeoutMs: timeoutMs)
+        let found = try version(postgres)
+        for done in found..<latest {
+            let sql = unsafe String(cString: postgres_migration(Int32(done + 1)))
+            try postgres.run(sql, timeoutMs: timeoutMs)
         }
+        try postgres.run("COMMIT")
+        return found == latest
+            ? "The database is at version \(latest) already."
+            : "The database went from version \(found) to \(latest)."
     }
 
     /// A node never migrates the schema itself, so its role does not need that privilege.

@@ -1,4 +1,4 @@
-import Machine
+public import Machine
 
 /// The secret seed for hashing keys, the same at every start of a node.
 ///
@@ -6,11 +6,11 @@ import Machine
 /// that order, and a start fills the index from its beginning to its end. With another seed, each
 /// record would cost a wait for memory. Nothing else depends on the seed, so a lost or damaged one
 /// is replaced.
-enum KeyspaceSeed {
-    static let file = KeptSecret(
+public enum KeyspaceSeed {
+    public static let file = KeptSecret(
         name: "hash-seed", signature: Array("NTLSEED1".utf8), bytes: 8)
 
-    static func open(_ directory: String) throws(SystemError) -> UInt64 {
+    public static func open(_ directory: String) throws(SystemError) -> UInt64 {
         let bytes: [UInt8]
         switch try file.open(directory) {
         case .secret(let kept): bytes = kept

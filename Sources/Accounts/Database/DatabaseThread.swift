@@ -1,16 +1,14 @@
-import HTTPAPI
-import Storage
+public import Storage
 import Glibc
-import Identity
-import Machine
-import Options
-import Wire
+public import Identity
+public import Machine
+public import Options
 
 /// The thread that talks to PostgreSQL, over the node's one connection. It carries out the shards'
 /// requests in order, follows the changes of other nodes, and saves usage.
 ///
 /// The main thread uses this object until `start`, and only the new thread after it.
-final class DatabaseThread: @unchecked Sendable {
+public final class DatabaseThread: @unchecked Sendable {
     private typealias Request = DatabaseExchange.Request
 
     /// How often the thread polls for changes without a notification. Polling also detects a dead
@@ -22,9 +20,9 @@ final class DatabaseThread: @unchecked Sendable {
     /// How long the node waits at shutdown for its last counts to be saved.
     private static let stopMs: UInt64 = 5000
 
-    let exchange: DatabaseExchange
+    public let exchange: DatabaseExchange
     private let postgres: Postgres
-    private let usage: UsageBook
+    private let usage: UsageCounters
     private let log: Logger
     private var mirror: AccountMirror
     private var followDueMs: UInt64 = 0
@@ -38,7 +36,7 @@ final class DatabaseThread: @unchecked Sendable {
     private var usedKeys: [StoredKey] = []
 
     /// Connects before the node has done anything else, so that a wrong URL changes nothing.
-    static func connect(_ url: Options.Secret) throws(Postgres.Failure) -> Postgres {
+    public static func connect(_ url: Options.Secret) throws(Postgres.Failure) -> Postgres {
         let postgres = try Postgres(url)
         try connect(postgres)
         return postgres
@@ -50,7 +48,7 @@ final class DatabaseThread: @unchecked Sendable {
         try postgres.run(Statements.startSession)
     }
 
-    init(_ mirror: AccountMirror, usage: UsageBook) throws(SystemError) {
+    public init(_ mirror: AccountMirror, usage: UsageCounters) throws(SystemError) {
         exchange = try DatabaseExchange(shardWakers: mirror.shardWakers)
         postgres = mirror.postgres
         log = mirror.log
@@ -60,7 +58,7 @@ final class DatabaseThread: @unchecked Sendable {
 
     /// Loads all accounts and keys, before the node serves. On entry `accounts` has the accounts
     /// from `--dir`; the load fails if there are any.
-    func load(into accounts: inout [Account]) throws(LoadFailure) {
+    public func load(into accounts: inout [Account]) throws(LoadFailure) {
         guard accounts.isEmpty, mirror.credentials.keys.count == 0 else {
             throw LoadFailure(
                 "DATABASE_URL: --dir has accounts or API keys of its own, and this version can't move "
@@ -80,10 +78,12 @@ final class DatabaseThread: @unchecked Sendable {
             "database read", ("accounts", accounts.count), ("keys", mirror.credentials.keys.count))
     }
 
-    func start() throws(SystemError) { _ = try Thread.start(name: "database") { self.run() } }
+    public func start() throws(SystemError) {
+        _ = try Thread.start(name: "database") { self.run() }
+    }
 
     /// Called by the main thread when the shards have ended.
-    func stop() {
+    public func stop() {
         if !exchange.stop(withinMs: Self.stopMs) || exchange.isAway {
             log.warn("usage not saved", ("why", "the database is away"))
         }
@@ -177,29 +177,26 @@ final class DatabaseThread: @unchecked Sendable {
             let isStored = try write(
                 former == nil ? Statements.addAccount : Statements.changeAccount,
                 [account, former].compactMap { $0.map { Self.text($0.encoded) } })
-            // Another node wrote first. `AccountDesk` needs that account to report whether the name
+            // Another node wrote first. `AccountService` needs that account to report whether the name
             // or the address is taken.
             if !isStored { try follow() }
             exchange.send(.stored(serial: request.ticket, isStored: isStored), to: request.shard)
         case .addKey(let key, let secret):
             guard try write(Statements.addKey, [Self.text(key.encoded)]) else {
-                let sentence: ErrorText = "The database can't store this name or these topics"
-                return reply(request, .badRequest, sentence.body)
+                return reply(request, .keyRefused)
             }
             try follow()
-            reply(request, .created, key.shown(secret: secret))
+            reply(request, .keyAdded(key.shown(secret: secret)))
         case .deleteKey(let id):
             let wasThere = try write(Statements.deleteKey, [id.text, request.user.text])
             try follow()
-            reply(
-                request, wasThere ? .noContent : .notFound,
-                wasThere ? [] : ErrorText.noSuchAPIKey.body)
+            reply(request, wasThere ? .keyDeleted : .noSuchKey)
         case .showUsage(let view, let owner):
             let text = try postgres.run(Statements.history, [request.user.text]).first?.first
             var history = text.flatMap { UsageHistory(encoded: Array($0.utf8)) } ?? UsageHistory()
             let unsaved = usage.unsaved(of: owner)
             if unsaved.requests > 0 { history.add(unsaved, atMs: Clock.wallMs()) }
-            reply(request, .ok, history.shown(view, atMs: Clock.wallMs()))
+            reply(request, .usage(history.shown(view, atMs: Clock.wallMs())))
         }
     }
 
@@ -216,27 +213,22 @@ final class DatabaseThread: @unchecked Sendable {
 
     private func refuse(_ request: Request) {
         guard case .store = request.work else {
-            return reply(request, .serviceUnavailable, DatabaseExchange.away.body)
+            return reply(request, .away)
         }
         exchange.send(.stored(serial: request.ticket, isStored: false), to: request.shard)
     }
 
-    private func reply(_ request: Request, _ status: HTTPStatus, _ body: [UInt8]) {
-        var extras = AnswerExtras(retryAfterS: status == .serviceUnavailable ? 1 : 0, noStore: true)
-        switch request.work {
-        case .addKey: mirror.credentials.keys.release(request.user)
-        case .showUsage(_, let owner): extras.quotaOwner = owner
-        case .store, .deleteKey: break
-        }
-        exchange.send(.reply(ticket: request.ticket, status, extras, body: body), to: request.shard)
+    private func reply(_ request: Request, _ reply: DatabaseExchange.Reply) {
+        if case .addKey = request.work { mirror.credentials.keys.release(request.user) }
+        exchange.send(.reply(request, reply), to: request.shard)
     }
 
     // MARK: Usage
 
-    /// While the database is unreachable, the counts stay in `UsageBook`, one entry per user and
+    /// While the database is unreachable, the counts stay in `UsageCounters`, one entry per user and
     /// shard.
     private func saveUsage() throws(Postgres.Failure) {
-        usageDueMs = Clock.monotonicMs() + UsageBook.savedEveryMs
+        usageDueMs = Clock.monotonicMs() + UsageCounters.savedEveryMs
         guard try sendBatch() else { return }
         for shard in mirror.shardWakers.indices {
             // Bounded, because users go on making requests meanwhile.

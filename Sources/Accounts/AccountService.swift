@@ -1,29 +1,29 @@
 import Storage
 import Glibc
-import Identity
-import Machine
-import Options
+public import Identity
+public import Machine
+public import Options
 import Synchronization
 
 /// Settings for logins, fixed at start.
-struct AccountSettings: Sendable {
+public struct AccountSettings: Sendable {
     /// From `SigningKey`.
-    var jwtKey: [UInt8]
+    public var jwtKey: [UInt8]
     var jwtExpirationMs: UInt64 = 3_600_000
     /// nil: there is no admin over the network.
-    var adminPassword: [UInt8]?
-    var logins = Logins.Settings()
+    public var adminPassword: [UInt8]?
+    public var logins = Logins.Settings()
     /// Proxies that are trusted to report the client's address.
-    var trustedProxies = TrustedProxies([])!
+    public var trustedProxies = TrustedProxies([])!
     /// The previous signing secret, `JWT_SECRET_OLD`.
     var formerKey: [UInt8]?
-    var keys: TokenKeys?
+    public var keys: TokenKeys?
     var expectations = ApplicationVerifier.Expectations()
-    var shared = SharedCredentials()
+    public var shared = SharedCredentials()
 
-    init(jwtKey: [UInt8]) { self.jwtKey = jwtKey }
+    public init(jwtKey: [UInt8]) { self.jwtKey = jwtKey }
 
-    init(_ configuration: Configuration, jwtKey: [UInt8]) {
+    public init(_ configuration: Configuration, jwtKey: [UInt8]) {
         self.jwtKey = jwtKey
         jwtExpirationMs = UInt64(max(0, configuration.jwtExpirationMs))
         adminPassword = configuration.adminPassword.map { Array($0.exposed.utf8) }
@@ -40,7 +40,7 @@ struct AccountSettings: Sendable {
 }
 
 /// The outcome of a login.
-enum LoginAnswer: Equatable {
+public enum LoginAnswer: Equatable {
     /// 200 `{"status":"User created","token":…}`.
     case created(token: [UInt8])
     /// 200 `{"token":…}`.
@@ -78,23 +78,23 @@ enum LoginAnswer: Equatable {
     case full
 
     /// The client number to use when no client waits for the answer any more.
-    static let nobody = UInt64.max
+    public static let nobody = UInt64.max
 
     /// For `Retry-After` of `busy`: about how long a full queue of hashes takes.
-    static let busyRetryAfterS = 5
+    public static let busyRetryAfterS = 5
 }
 
 /// What `POST /login` answers.
-struct LoginTokens: Equatable {
-    let access: [UInt8]
-    let refresh: [UInt8]
-    let expiresInS: UInt64
+public struct LoginTokens: Equatable {
+    public let access: [UInt8]
+    public let refresh: [UInt8]
+    public let expiresInS: UInt64
     /// The user, as JSON.
-    let user: [UInt8]
+    public let user: [UInt8]
 }
 
 /// Which route a login came by. It decides what the answer looks like.
-enum LoginForm: UInt8 {
+public enum LoginForm: UInt8 {
     /// `POST /auth/{user}`, and AUTH.
     case token
     case signup
@@ -102,36 +102,36 @@ enum LoginForm: UInt8 {
     case session
 }
 
-/// Handles logins and creates accounts. A node has one such "desk". Shard 0 owns it, and polls it
+/// Handles logins and creates accounts. A node has one. Shard 0 owns it, and polls it
 /// for answers after each wake-up.
 ///
-/// The desk carries out what `Logins` decides. `nextToStore` returns a new account that must be
+/// The service carries out what `Logins` decides. `nextToStore` returns a new account that must be
 /// written to the store. Its user is logged in once `storeEnded` confirms that the account is
 /// durable. One worker thread makes the password hashes. The first login that needs a hash starts
 /// it. A single thread also bounds the memory: one hash at a time takes 32 MiB, which are freed
 /// after it.
-@safe struct AccountDesk: ~Copyable {
+@safe public struct AccountService: ~Copyable {
     let settings: AccountSettings
     private let log: Logger
     private let signer: TokenSigner
     private let inbox: CompletionInbox
-    var logins: Logins
+    public var logins: Logins
     /// Records that wait to be stored, the step to run after each is stored, and answers to send.
-    var records: [DeskRecord] = []
-    var steps: [UInt64: DeskStep] = [:]
+    var records: [AccountRecord] = []
+    var steps: [UInt64: AccountStep] = [:]
     /// The keys of the logins' records to delete after each record is stored.
-    var needless: [UInt64: [Identifier]] = [:]
+    public var needless: [UInt64: [Identifier]] = [:]
     var lastStep: UInt64 = 1 << 62
     var ready: [(asker: UInt64, answer: LoginAnswer)] = []
     /// The route of each pending login that did not come through `/auth`.
     private var forms: [UInt64: LoginForm] = [:]
-    private var failures = FailedLogins()
+    @usableFromInline var failures = FailedLogins()
     private var pool: WorkerPool?
     /// The hash that the worker is making.
     private var job: LoginJob.Place?
 
     /// `waker` wakes the owning shard when a password hash is finished.
-    init(_ settings: AccountSettings, waker: Waker, log: Logger) {
+    public init(_ settings: AccountSettings, waker: Waker, log: Logger) {
         self.settings = settings
         self.log = log
         invariant(settings.jwtKey.count >= Token.keyBytesMin, "a signing key that is too short")
@@ -172,7 +172,7 @@ enum LoginForm: UInt8 {
     /// an unknown name is refused; otherwise the login creates the account. With `isLocal` the
     /// client is on this machine and may create any number of accounts. If the name is empty, the
     /// e-mail address identifies the account.
-    mutating func login(
+    public mutating func login(
         name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer, from address: IPAddress,
         asker: UInt64, onlyKnown: Bool = false, isLocal: Bool = false,
         newSecret: UnsafeRawBufferPointer? = nil, email: EMailAddress? = nil,
@@ -202,10 +202,10 @@ enum LoginForm: UInt8 {
     }
 
     /// Whether `nextAnswer` has work. This costs a few loads, so a loop may ask each turn.
-    var hasWork: Bool { logins.hasAnswers || !ready.isEmpty || !inbox.isEmpty }
+    public var hasWork: Bool { logins.hasAnswers || !ready.isEmpty || !inbox.isEmpty }
 
     /// The next answer that is ready, or nil. Call this after each wake-up until it returns nil.
-    mutating func nextAnswer(
+    public mutating func nextAnswer(
         nowMs: UInt64, monotonicNs: UInt64
     ) -> (asker: UInt64, answer: LoginAnswer)? {
         if !inbox.isEmpty { collectHash(nowMs: nowMs, nowNs: monotonicNs) }
@@ -230,12 +230,12 @@ enum LoginForm: UInt8 {
 
     /// The next new account to store, unless the store already has that name. Call this after each
     /// `login` and each wake-up until it returns nil.
-    mutating func nextToStore() -> DeskRecord? {
+    public mutating func nextToStore() -> AccountRecord? {
         if let record = records.popLast() { return record }
         guard let (attempt, account) = logins.nextToStore() else { return nil }
         var name: [UInt8] = []
         account.name.append(to: &name)
-        return DeskRecord(
+        return AccountRecord(
             serial: attempt, table: ReservedTable.accounts, key: name, value: account.encoded,
             onlyNew: logins.account(named: account.name) == nil)
     }
@@ -244,7 +244,7 @@ enum LoginForm: UInt8 {
     /// `nextAnswer` then returns the answers that depend on it. Returns the account if it is new or
     /// has a new secret.
     @discardableResult
-    mutating func storeEnded(
+    public mutating func storeEnded(
         _ number: UInt64, isStored: Bool, nowMs: UInt64, monotonicNs: UInt64
     ) -> Account? {
         if stepEnded(number, isStored: isStored, nowMs: nowMs) { return nil }
@@ -255,14 +255,14 @@ enum LoginForm: UInt8 {
     }
 
     /// Adds an account that is in the store already: at start, or after a change elsewhere.
-    mutating func adopt(_ account: Account) {
+    public mutating func adopt(_ account: Account) {
         logins.adopt(account)
         settings.shared.ends.adopt(account)
         settings.shared.keys.admit(account.id, account.state == .active)
     }
 
     /// Cancels the request of a client that has disconnected. Its number may be reused at once.
-    mutating func forget(asker: UInt64) {
+    public mutating func forget(asker: UInt64) {
         logins.forget(asker: asker)
         forms[asker] = nil
         ready.removeAll { $0.asker == asker }
@@ -281,10 +281,15 @@ enum LoginForm: UInt8 {
     // MARK: The log
 
     /// When `summarize` has something to log, in milliseconds of the monotonic clock.
-    var summaryDueMs: UInt64? { failures.dueMs }
+    @inlinable public var summaryDueMs: UInt64? { failures.dueMs }
 
     /// Logs how many failed logins had no line of their own, when that is due.
-    mutating func summarize(nowMs: UInt64) {
+    @inlinable
+    public mutating func summarize(nowMs: UInt64) {
+        if summaryDueMs != nil { logSummary(nowMs: nowMs) }
+    }
+
+    @usableFromInline mutating func logSummary(nowMs: UInt64) {
         if let count = failures.takeRest(nowMs: nowMs) {
             log.info("more logins failed", ("count", "\(count)"))
         }

@@ -1,10 +1,10 @@
-import Storage
+public import Storage
 import Identity
-import Machine
+public import Machine
 
 /// Keeps the accounts and API keys in memory equal to those in PostgreSQL, so that no login and no request
 /// waits for the database. With `DATABASE_URL`, nothing else adds a key to `KeyRing` or removes one.
-struct AccountMirror {
+public struct AccountMirror {
     let postgres: Postgres
     let credentials: SharedCredentials
     let owners: OwnerNumbers
@@ -12,6 +12,17 @@ struct AccountMirror {
     let log: Logger
     /// The last change that was applied.
     var revision = 0
+
+    public init(
+        postgres: Postgres, credentials: SharedCredentials, owners: OwnerNumbers,
+        shardWakers: [Waker], log: Logger
+    ) {
+        self.postgres = postgres
+        self.credentials = credentials
+        self.owners = owners
+        self.shardWakers = shardWakers
+        self.log = log
+    }
 
     /// Reads all rows. `adopt` gets the accounts, a page at a time.
     mutating func readAll(adopt: ([Account]) -> Void) throws(Postgres.Failure) {

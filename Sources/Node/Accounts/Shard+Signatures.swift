@@ -1,0 +1,88 @@
+import Accounts
+import HTTPAPI
+import Identity
+import Machine
+import Wire
+
+extension Shard {
+    /// Whether a request has to wait until a worker has checked its token's signature.
+    @inline(__always)
+    mutating func awaitsSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
+        guard unsafe accounts.signatures != nil else { return false }
+        return unsafe mustCheckSignature(line, raw)
+    }
+
+    @inline(never)
+    private mutating func mustCheckSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
+        // More input has arrived, but the check is still in flight.
+        if line.flags.contains(.awaitsSignature) { return true }
+        // The request has already waited for the worker. If the worker's result was lost, the shard
+        // checks the signature itself.
+        if line.flags.contains(.signatureChecked) {
+            line.flags.remove(.signatureChecked)
+            return false
+        }
+        guard let place = unsafe tokenPlace(in: raw), let checks = unsafe accounts.signatures else {
+            return false
+        }
+        let token = unsafe UnsafeRawBufferPointer(rebasing: raw[place]).bytes
+        guard
+            let (keys, seen) = accounts.authenticator.keysToCheck(
+                token, nowS: turn.wallMs / 1000)
+        else { return false }
+        line.flags.insert(.awaitsSignature)
+        unsafe checks.pointee.check(token, by: keys, keysSeen: seen, for: line.number)
+        return true
+    }
+
+    /// Where a request's token is: in its field, or in `?access_token=`.
+    private func tokenPlace(in raw: UnsafeRawBufferPointer) -> Range<Int>? {
+        let head = unsafe http.head
+        if let field = unsafe head.pointee.range(.xAPIKey) {
+            return Int(field.start)..<Int(field.end)
+        }
+        if let field = unsafe head.pointee.range(.authorization) {
+            let value = unsafe raw.bytes.extracting(Int(field.start)..<Int(field.end))
+            guard case .bearer(let place) = AuthorizationHeader.parse(value) else { return nil }
+            return Int(field.start) + place.lowerBound..<Int(field.start) + place.upperBound
+        }
+        var items = unsafe QueryItems(head.pointee.query)
+        while let item = unsafe items.next(in: raw.bytes) {
+            if QueryName.isNamed(unsafe raw.bytes.slice(item.name), "access_token") {
+                return Int(item.value.start)..<Int(item.value.end)
+            }
+        }
+        return nil
+    }
+
+    /// Collects the worker's results and resumes the requests that waited for them.
+    mutating func takeCheckedSignatures() {
+        guard let checks = unsafe accounts.signatures, var next = unsafe checks.pointee.drain()
+        else { return }
+        var count = 0
+        while true {
+            let following = unsafe next.pointee.next
+            let place = unsafe UnsafeMutableRawPointer(next).assumingMemoryBound(
+                to: SignatureJob.self)
+            accounts.authenticator.add(
+                unsafe place.pointee.token, isSigned: unsafe place.pointee.isSigned,
+                keysSeen: unsafe place.pointee.keysSeen)
+            resumeAfterSignature(unsafe place.pointee.line, isChecked: true)
+            unsafe SignatureJob.free(place)
+            count += 1
+            guard let one = unsafe following else { break }
+            unsafe next = unsafe one
+        }
+        for line in unsafe checks.pointee.end(count) {
+            resumeAfterSignature(line, isChecked: false)
+        }
+    }
+
+    private mutating func resumeAfterSignature(_ number: UInt32, isChecked: Bool) {
+        let line = transport.line(number)
+        guard line.state == .open, line.flags.contains(.awaitsSignature) else { return }
+        line.flags.remove(.awaitsSignature)
+        if isChecked { line.flags.insert(.signatureChecked) }
+        makeRunnable(line)
+    }
+}
