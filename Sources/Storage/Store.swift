@@ -56,7 +56,7 @@ public import Synchronization
     var expiresFields = false
     /// Cleared tables whose records are still to be freed, and when that continues.
     var clearings: [TableClearing] = []
-    public var clearingDueMs: UInt64? = nil
+    var clearingDueMs: UInt64? = nil
 
     public let durability: Durability
     public var commitPoint = CommitPoint()

@@ -1,5 +1,6 @@
 import Accounts
 import Identity
+import Machine
 
 /// Identifies who sends a request, and limits how many requests they may send.
 @safe struct ShardAccounts: ~Copyable {
@@ -50,5 +51,11 @@ import Identity
             to: AccountService(start.accounts, waker: start.state.pointee.wakers[0], log: start.log)
         )
         unsafe service = unsafe place
+    }
+
+    /// When usage is next saved, or failed logins are summed up.
+    @inline(__always)
+    var nextDueMs: UInt64? {
+        mutating get { unsafe earlier(usageDueMs, service?.pointee.summaryDueMs) }
     }
 }

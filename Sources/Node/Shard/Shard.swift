@@ -197,36 +197,12 @@ import Wire
         if store.hasChangedKeys { return 0 }
         if store.hasUpkeep || snapshotsContinue || hasDecided() { return 0 }
         if unsafe resp.pointee.channels.hasLeaving { return 0 }
-        var wakeMs = transport.timers.nextDeadlineMs
-        func wake(by dueMs: UInt64?) {
-            if let dueMs { wakeMs = min(wakeMs ?? dueMs, dueMs) }
+        var wakeMs = earlier(transportDueMs, store.nextDueMs)
+        if hasBacklog() || mail.awaitsMailRoom {
+            wakeMs = earlier(wakeMs, turn.nowMs + Self.backlogRetryMs)
         }
-        wake(by: waitingDueMs)
-        if hasInput, transport.pool.isExhausted { wake(by: turn.nowMs + Self.exhaustedRetryMs) }
-        if hasBacklog() || mail.awaitsMailRoom { wake(by: turn.nowMs + Self.backlogRetryMs) }
-        if !transport.room.waiters.isEmpty { wake(by: replyMemory.retryMs) }
-        if replyMemory.isWanted { wake(by: transport.stalledCheckMs) }
-        if !replyMemory.texts.isEmpty { wake(by: replyMemory.texts.dueMs) }
-        wake(by: transport.corkDueMs)
-        if let due = store.keyspace.nextTendMs { wake(by: turn.wakeMs(forWallMs: due)) }
-        if store.keyspace.hasExpiringFields {
-            wake(by: turn.wakeMs(forWallMs: store.keyspace.nextFieldEndMs))
-        }
-        wake(by: transport.acceptRetryMs)
-        if !store.feed.late.isEmpty {
-            wake(by: store.feed.late.dueNs / 1_000_000 + 1)
-        }
-        if let journal = unsafe store.journal {
-            // Requests that continued after the commit point may have written to the log.
-            if unsafe journal.pointee.hasUnwritten { return 0 }
-            wake(by: unsafe journal.pointee.nextDueMs)
-        }
-        wake(by: clusterDueMs)
-        wake(by: store.clearingDueMs)
-        if !isLoading { wake(by: store.nextTimedSnapshotMs) }
-        wake(by: accounts.usageDueMs)
-        wake(by: transport.giveBackDueMs)
-        wake(by: unsafe accounts.service?.pointee.summaryDueMs)
+        wakeMs = earlier(wakeMs, earlier(waitingDueMs, clusterDueMs))
+        wakeMs = earlier(wakeMs, earlier(nextTimedSnapshotMs, accounts.nextDueMs))
         let timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
         guard unsafe state.pointee.shardCount > 1 else { return timeout }
         unsafe state.pointee.wakeFlags[number].fallAsleep()

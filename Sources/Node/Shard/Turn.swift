@@ -24,10 +24,4 @@ struct Turn {
         dateSecond = wallMs / 1000
         date = HTTPDate(epochSeconds: dateSecond)
     }
-
-    /// The monotonic time at which to wake for a wall-clock deadline. It is at most an hour away,
-    /// because a wait of centuries would overflow in nanoseconds.
-    func wakeMs(forWallMs wallClockMs: Int64) -> UInt64 {
-        nowMs + UInt64(min(max(0, wallClockMs - wallMs), 3_600_000))
-    }
 }

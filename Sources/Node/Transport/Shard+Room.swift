@@ -200,4 +200,19 @@ extension Shard {
         return line.blockCount >= ShardSettings.streamBlocksMax
             || line.deferredBytes >= ReplyMemory.copiedBytesMax
     }
+
+    /// When a connection, a listener or the memory for replies next needs the shard.
+    @inline(__always)
+    var transportDueMs: UInt64? {
+        mutating get {
+            var due = earlier(transport.timers.nextDeadlineMs, transport.corkDueMs)
+            due = earlier(due, earlier(transport.acceptRetryMs, transport.giveBackDueMs))
+            if transport.runnable.count > 0, transport.pool.isExhausted {
+                due = earlier(due, turn.nowMs + Self.exhaustedRetryMs)
+            }
+            if !transport.room.waiters.isEmpty { due = earlier(due, replyMemory.retryMs) }
+            if replyMemory.isWanted { due = earlier(due, transport.stalledCheckMs) }
+            return replyMemory.texts.isEmpty ? due : earlier(due, replyMemory.texts.dueMs)
+        }
+    }
 }

@@ -1,0 +1,28 @@
+import Keyspace
+import Machine
+
+extension Store {
+    /// When the store next has work, if no request comes before: an expiry, a late event, a clearing
+    /// or the journal.
+    public var nextDueMs: UInt64? {
+        mutating get {
+            var due = clearingDueMs
+            if let tendMs = keyspace.nextTendMs {
+                due = earlier(due, monotonicMs(atWallMs: tendMs))
+            }
+            if keyspace.hasExpiringFields {
+                due = earlier(due, monotonicMs(atWallMs: keyspace.nextFieldEndMs))
+            }
+            if !feed.late.isEmpty { due = earlier(due, feed.late.dueNs / 1_000_000 + 1) }
+            guard let journal = unsafe journal else { return due }
+            // Requests that continued after the commit point may have written to the journal.
+            if unsafe journal.pointee.hasUnwritten { return 0 }
+            return unsafe earlier(due, journal.pointee.nextDueMs)
+        }
+    }
+
+    /// At most an hour away, because a wait of centuries would overflow in nanoseconds.
+    private func monotonicMs(atWallMs dueMs: Int64) -> UInt64 {
+        nowMs + UInt64(min(max(0, dueMs - wallMs), 3_600_000))
+    }
+}
