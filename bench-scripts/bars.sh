@@ -71,7 +71,7 @@ if wants idle; then
     temp=$(mktemp -d)
     starts=()
     for round in 1 2 3 4 5 6 7; do
-        port=$(python3 -c 'import socket; s=socket.socket(); s.bind(("127.0.0.1",0)); print(s.getsockname()[1])')
+        port=$(Tests/Support/harness/ports.py)
         starts+=("$(python3 - "$NEEDLETAIL" "$port" "$temp/$round" "$temp/idle" "$round" <<'PYTHON'
 import http.client, os, signal, subprocess, sys, time
 binary, port, folder, report, number = sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4], sys.argv[5]
@@ -113,7 +113,7 @@ if wants memory; then
     part memory "${NEEDLETAIL%/*}/keyspace-bench" memory
     part expiry "${NEEDLETAIL%/*}/keyspace-bench" expiry
     temp=$(mktemp -d)
-    port=$(python3 -c 'import socket; s=socket.socket(); s.bind(("127.0.0.1",0)); print(s.getsockname()[1])')
+    port=$(Tests/Support/harness/ports.py)
     "$NEEDLETAIL" "127.0.0.1:$port" --dir "$temp" --shards 1 2>/dev/null &
     pid=$!
     until curl -s -o /dev/null "http://127.0.0.1:$port/ready"; do sleep 0.1; done

@@ -127,15 +127,6 @@ with socket.create_connection(("127.0.0.1", port), timeout=5) as s:
     print(len(head) + 4 + int(length[0]))
 PYTHON
 
-free_ports() {
-    python3 - "$1" <<'PYTHON'
-import socket, sys
-held = [socket.socket() for _ in range(int(sys.argv[1]))]
-for s in held: s.bind(("127.0.0.1", 0))
-print(*[s.getsockname()[1] for s in held])
-PYTHON
-}
-
 # start TARGET COMMAND…: runs it pinned, and waits until it answers.
 start() {
     local target=$1 deadline=$((SECONDS + ready_seconds_max))
@@ -198,7 +189,7 @@ start_nginx_of_size() {
     start_nginx "$body"
 }
 
-read -r port[ceiling] port[uring] port[epoll] port[nginx] < <(free_ports 4)
+read -r port[ceiling] port[uring] port[epoll] port[nginx] < <(Tests/Support/harness/ports.py 4)
 for io in uring epoll; do
     takes_part $io || continue
     mkdir "$temp/$io"

@@ -81,12 +81,7 @@ stop() {
 }
 
 free_ports() {
-    python3 - "$1" <<'PYTHON'
-import socket, sys
-held = [socket.socket() for _ in range(int(sys.argv[1]))]
-for s in held: s.bind(("127.0.0.1", 0))
-print(*[s.getsockname()[1] for s in held])
-PYTHON
+    Tests/Support/harness/ports.py "$1"
 }
 
 # keep_memory: a virtual machine may hand free memory back to its host (a balloon that reports free pages),

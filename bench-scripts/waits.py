@@ -15,18 +15,17 @@ has nothing else to do: what the machine itself makes a client wait. Where it ma
 node and the second client the highest ordinary priority, so that other work on the machine counts for
 little.
 """
-import multiprocessing, os, shutil, signal, socket, statistics, subprocess, sys, tempfile, time
+import multiprocessing, os, socket, statistics, sys, tempfile, time, types
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/Support"))
+from harness.node import Node  # noqa: E402
+from harness.resp import Redis, encoded  # noqa: E402
 
 BINARIES = os.environ.get("NEEDLETAIL", ".build/release/needletail").split(",")
 ROUNDS = int(os.environ.get("ROUNDS", 3))
 LIST = int(os.environ.get("LIST", 4_000_000))
 KEYS = int(os.environ.get("KEYS", 1_500_000))
 MEMBERS = int(os.environ.get("MEMBERS", 500_000))
-
-
-def packed(*words):
-    words = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
 
 
 def hurry():
@@ -36,14 +35,12 @@ def hurry():
         pass
 
 
-class Client:
-    def __init__(self, port):
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout=120)
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.file = self.socket.makefile("rb", 1 << 20)
+class Client(Redis):
+    """Drops replies unparsed, so that millions of elements do not slow it down."""
 
-    def send(self, data):
-        self.socket.sendall(data)
+    def __init__(self, node):
+        super().__init__(node, 120)
+        self.file = self.socket.makefile("rb", 1 << 20)
 
     def reply(self):
         """Reads a reply and answers its first line."""
@@ -61,48 +58,14 @@ class Client:
             raise RuntimeError(rest.decode())
         return line
 
-    def ask(self, *words):
-        self.send(packed(*words))
-        return self.reply()
-
-    def close(self):
-        self.file.close()
-        self.socket.close()
-
-
-class Node:
-    def __init__(self, binary):
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            self.port = free.getsockname()[1]
-        self.folder = tempfile.mkdtemp()
-        self.process = subprocess.Popen(
-            [binary, f"127.0.0.1:{self.port}", "--dir", self.folder + "/data", "--shards", "1",
-             "--fsync", "no", "--snapshot-after", "64GiB"],
-            stderr=subprocess.DEVNULL, preexec_fn=hurry)
-        for _ in range(1000):
-            try:
-                client = Client(self.port)
-                if client.ask("PING") == b"+PONG\r\n":
-                    return client.close()
-            except (OSError, RuntimeError):
-                pass
-            time.sleep(0.01)
-        sys.exit(f"waits.py: {binary} does not answer")
-
-    def end(self):
-        self.process.send_signal(signal.SIGKILL)
-        self.process.wait()
-        shutil.rmtree(self.folder)
-
 
 def others(port, is_over, answer):
     """The second client: one small GET after another."""
     hurry()
-    client, longest = Client(port), 0
+    client, longest = Client(types.SimpleNamespace(port=port)), 0
     while not is_over.is_set():
         start = time.perf_counter()
-        client.ask("GET", "other")
+        client("GET", "other")
         longest = max(longest, time.perf_counter() - start)
         time.sleep(0.0005)
     answer.put(longest * 1000)
@@ -125,10 +88,10 @@ def wait_beside(node, attack):
 
 
 def fill_list(client):
-    client.ask("DEL", "list")
+    client("DEL", "list")
     for _ in range(LIST // 100_000):
-        client.ask("RPUSH", "list", *[b"a"] * 100_000)
-    client.ask("RPUSH", "list", "last")
+        client("RPUSH", "list", *[b"a"] * 100_000)
+    client("RPUSH", "list", "last")
 
 
 def names(count):
@@ -138,33 +101,33 @@ def names(count):
 def fill_keys(client, count=KEYS):
     all_names = names(count)
     for start in range(0, count, 1000):
-        client.ask(b"MSET", *[word for name in all_names[start:start + 1000] for word in (name, b"v")])
+        client(b"MSET", *[word for name in all_names[start:start + 1000] for word in (name, b"v")])
 
 
 def fill_long_keys(client):
     for number in range(200):
-        client.ask("SET", b"%03d" % number + b"a" * 997, "v")
+        client("SET", b"%03d" % number + b"a" * 997, "v")
 
 
 def fill_other_table(client):
     fill_keys(client, KEYS * 2 // 3)
-    client.ask("SELECT", 1)
-    client.ask("SET", "lone", "v")
+    client("SELECT", 1)
+    client("SET", "lone", "v")
 
 
 def fill_collections(client, start=0, suffix=b""):
     """A set, a sorted set and a hash of the same members."""
     for first in range(start, start + MEMBERS, 10_000):
         members = [b"member:%07d" % number for number in range(first, first + 10_000)]
-        client.ask("SADD", b"set" + suffix, *members)
-        client.ask("ZADD", b"zset" + suffix, *[w for place, m in enumerate(members) for w in (first + place, m)])
-        client.ask("HSET", b"hash" + suffix, *[word for member in members for word in (member, b"v")])
+        client("SADD", b"set" + suffix, *members)
+        client("ZADD", b"zset" + suffix, *[w for place, m in enumerate(members) for w in (first + place, m)])
+        client("HSET", b"hash" + suffix, *[word for member in members for word in (member, b"v")])
 
 
 def grow_ranking(client):
     """Every step at which a sorted set grows on its way to a million members, and a tenth more."""
     for first in range(0, 1_100_000, 100):
-        client.ask("ZADD", "ranking", *[w for n in range(first, first + 100) for w in (n * 7919 % 1_000_003, b"m:%d" % n)])
+        client("ZADD", "ranking", *[w for n in range(first, first + 100) for w in (n * 7919 % 1_000_003, b"m:%d" % n)])
 
 
 def fill_pairs(client):
@@ -175,7 +138,7 @@ def fill_pairs(client):
 
 def subscribe_patterns(client):
     for start in range(0, 16384, 4096):
-        client.send(packed("PSUBSCRIBE", *[b"p:%08d*" % n for n in range(start, start + 4096)]))
+        client.send(encoded("PSUBSCRIBE", *[b"p:%08d*" % n for n in range(start, start + 4096)]))
         for _ in range(4096):
             client.reply()
 
@@ -186,7 +149,7 @@ def close(client):
 
 
 def pipeline(*commands):
-    data = b"".join(packed(*command) for command in commands)
+    data = b"".join(encoded(*command) for command in commands)
 
     def run(client):
         client.send(data)
@@ -260,14 +223,14 @@ def measure(binary, name):
     _, prepare, attack = ATTACKS[name]
     waits = []
     for _ in range(ROUNDS):
-        node = Node(binary)
-        try:
-            client = Client(node.port)
-            client.ask("SET", "other", "value")
+        # Where `nice` may not raise the priority, it runs the node all the same.
+        with tempfile.TemporaryDirectory() as folder, Node(
+                binary, folder + "/data", "--fsync", "no", "--snapshot-after", "64GiB", shards=1,
+                launcher=["nice", "-n", "-20"]) as node:
+            client = Client(node.wait_ready())
+            client("SET", "other", "value")
             prepare(client)
             waits.append(wait_beside(node, lambda: attack(client)))
-        finally:
-            node.end()
     return statistics.median(waits)
 
 

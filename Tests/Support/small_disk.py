@@ -5,7 +5,7 @@ import os
 import struct
 import subprocess
 
-from durable_node import until
+from harness import until
 
 # include/uapi/linux: EXT4_IOC_SHUTDOWN is _IOR('X', 125, __u32); 2 is "lose the log as well".
 EXT4_IOC_SHUTDOWN = 0x8004587D

@@ -1,99 +1,40 @@
-"""A node as a child process, on a free port and in a directory of its own."""
-import json
+"""What the client tests share: a node that keeps its port over restarts, and their report."""
 import os
-import random
-import re
 import shutil
 import signal
-import socket
-import subprocess
 import sys
 import tempfile
-import time
 import traceback
-import urllib.error
-import urllib.request
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Support"))
+import harness.node  # noqa: E402
+from harness.ports import free_port  # noqa: E402
 
 
-def free_port():
-    """A port that the kernel gives to nobody. While a node is away a client that keeps trying may be
-    given the node's own port to connect from, and then sits on it."""
-    with open("/proc/sys/net/ipv4/ip_local_port_range") as numbers:
-        end = int(numbers.read().split()[0])
-    while True:
-        port = random.randrange(min(20_000, end - 2000), end)
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-                return port
-            except OSError:
-                continue
-
-
-class Node:
+class Node(harness.node.Node):
     def __init__(self, *options, **environment):
-        self.options = list(options)
-        self.environment = {
-            "ADMIN_PASSWORD": "the operator's", "NEEDLETAIL_SIGNUP": "open", **environment}
-        self.directory = tempfile.mkdtemp(prefix="needletail-clients-")
-        self.port = free_port()
-        self.process = None
-        self.start()
-
-    def start(self):
-        io = os.environ.get("NEEDLETAIL_IO")
-        command = [
-            os.environ["NEEDLETAIL_BINARY"], f"127.0.0.1:{self.port}", "--dir", self.directory,
-            *(["--io", io] if io else []), *self.options]
-        log = os.path.join(self.directory, "log")
-        with open(log, "ab") as errors:
-            start = errors.tell()
-            self.process = subprocess.Popen(
-                command, stderr=errors, env={**os.environ, **self.environment})
-        end = time.monotonic() + 20
-        while time.monotonic() < end:
-            with open(log, "rb") as lines:
-                lines.seek(start)
-                found = re.search(rb"listening addr=[0-9.]+:(\d+)", lines.read())
-            if found:
-                self.port = int(found[1])
-                return
-            if self.process.poll() is not None:
-                break
-            time.sleep(0.02)
-        with open(log) as lines:
-            raise RuntimeError("the node did not start: " + lines.read())
-
-    def stop(self, how=signal.SIGTERM):
-        if self.process.poll() is None:
-            self.process.send_signal(how)
-        return self.process.wait(15)
+        io, directory = os.environ.get("NEEDLETAIL_IO"), tempfile.mkdtemp(prefix="needletail-clients-")
+        super().__init__(
+            os.environ["NEEDLETAIL_BINARY"], directory, *(["--io", io] if io else []), *options, log=directory + "/log",
+            env={**os.environ, "ADMIN_PASSWORD": "the operator's", "NEEDLETAIL_SIGNUP": "open", **environment},
+            port=free_port())
+        self.address = f"{self.host}:{self.port}"
+        self.wait_ready()
 
     def restart(self, how=signal.SIGTERM):
-        self.stop(how)
+        self.process.send_signal(how)
+        self.process.wait(15)
         self.start()
+        self.wait_ready()
 
     def remove(self):
-        self.stop(signal.SIGKILL)
+        self.kill()
         shutil.rmtree(self.directory, ignore_errors=True)
 
-    @property
-    def address(self):
-        return f"127.0.0.1:{self.port}"
-
-    def ask(self, method, path, body=None, token=None):
+    def ask(self, *request):
         """Status and JSON."""
-        headers = {"Content-Type": "application/json"} if body is not None else {}
-        if token:
-            headers["Authorization"] = "Bearer " + token
-        request = urllib.request.Request(
-            f"http://{self.address}{path}", method=method, headers=headers,
-            data=None if body is None else json.dumps(body).encode())
-        try:
-            with urllib.request.urlopen(request, timeout=30) as answer:
-                return answer.status, json.load(answer)
-        except urllib.error.HTTPError as error:
-            return error.code, json.load(error)
+        answer = super().ask(*request)
+        return answer.status, answer.json
 
     def token(self, user):
         status, answer = self.ask("POST", f"/auth/{user}", {"secret": f"{user}'s secret"})

@@ -1,7 +1,6 @@
 """Python's `websockets` and `httpx-sse` against a node."""
 import asyncio
 import json
-import signal
 import struct
 
 import httpx

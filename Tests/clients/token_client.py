@@ -3,7 +3,6 @@ Keycloak, Auth0 and Supabase put into theirs, and forged in twenty ways."""
 import base64
 import http.server
 import json
-import os
 import ssl
 import subprocess
 import tempfile

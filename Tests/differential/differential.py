@@ -1,19 +1,16 @@
-#!/usr/bin/env python3
 """Runs the same random commands against redis-server and needletail and compares every reply.
-
-    differential.py REDIS_PORT NEEDLETAIL_PORT [COMMANDS] [SEED]
 
 Prints each difference with the command that showed it and exits with 1 when there was one. What is known to
 differ, and why, stands in docs/differences-from-redis.md; `normal` below is the same list for a machine.
 Beside Redis 7.4 or later only what 7.0 lacks is compared. Beside 7.0 it fails if the node has a command that it never sends.
 """
 import random
-import socket
 import sys
 import time
 
 import more
 import searches
+from harness.resp import Redis
 from scripts import SCRIPTS
 
 KEYS = [b"a", b"b", b"c", b"list", b"l2", b"num", b"f", b"{t}x", b"{t}y", b"gone"]
@@ -331,50 +328,15 @@ def command(r):
     return r.choice(table)()
 
 
-class Connection:
-    def __init__(self, port):
-        self.socket = socket.create_connection(("127.0.0.1", port))
-        self.socket.settimeout(20)
-        self.bytes = b""
+class Connection(Redis):
+    """A string stays bytes. Any other line is its kind and its text, so that no difference is lost."""
+    string = staticmethod(bytes)
 
-    def send(self, words):
-        out = [b"*%d\r\n" % len(words)]
-        for word in words:
-            out.append(b"$%d\r\n%s\r\n" % (len(word), word))
-        self.socket.sendall(b"".join(out))
+    def simple(self, kind, text):
+        return kind, text
 
     def ask(self, words):
-        self.send(words)
-        return self.reply()
-
-    def line(self):
-        while b"\r\n" not in self.bytes:
-            self.more()
-        line, self.bytes = self.bytes.split(b"\r\n", 1)
-        return line
-
-    def more(self):
-        piece = self.socket.recv(65536)
-        if not piece:
-            raise EOFError("the server closed the connection")
-        self.bytes += piece
-
-    def reply(self):
-        line = self.line()
-        kind, rest = line[:1], line[1:]
-        if kind in (b"+", b"-", b":"):
-            return (kind, rest)
-        if kind == b"$":
-            if rest == b"-1":
-                return None
-            count = int(rest)
-            while len(self.bytes) < count + 2:
-                self.more()
-            value, self.bytes = self.bytes[:count], self.bytes[count + 2:]
-            return value
-        if kind == b"*":
-            return None if rest == b"-1" else [self.reply() for _ in range(int(rest))]
-        raise ValueError(line)
+        return self(*words)
 
 
 UNORDERED = (b"SMEMBERS", b"SINTER", b"SUNION", b"SDIFF", b"HKEYS", b"HVALS", b"SPOP")
@@ -474,18 +436,18 @@ def draw(r):
     return more.scripts(r, KEYS) if r.random() < 0.04 else r.choice([collections, collections, command, values])(r)
 
 
-def converse(ports):
+def converse(servers):
     """Holds the conversations with both servers; answers how many replies differ."""
     different = 0
     for conversation in more.CONVERSATIONS:
-        both = [Connection(port) for port in ports]
+        both = [Connection(server, 20) for server in servers]
         for line in conversation.split("; "):
             one, other = (server.ask(line.encode().split()) for server in both)
             if one != other:
                 different += 1
                 print(f"{line}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}")
         for server in both:
-            server.socket.close()
+            server.close()
     return different
 
 
@@ -498,32 +460,26 @@ def unknown(ours):
     return {name.upper() for name in ours.ask([b"COMMAND", b"LIST"]) if b"|" not in name} - known
 
 
-def main():
-    redis, ours = Connection(int(sys.argv[1])), Connection(int(sys.argv[2]))
-    count = int(sys.argv[3]) if len(sys.argv) > 3 else 5000
-    seed = int(sys.argv[4]) if len(sys.argv) > 4 else random.randrange(1 << 32)
+def compare(servers, count, seed):
+    """`servers` are redis-server and the node."""
+    redis, ours = (Connection(server, 20) for server in servers)
     r = random.Random(seed)
     for one in (redis, ours):
-        one.send([b"FLUSHALL"])
-        one.reply()
+        one("FLUSHALL")
     different, shown, multi, is_queueing = 0, 0, [], False
     has_fields = redis.ask([b"COMMAND", b"INFO", b"hexpire"]) != [None]
     if not has_fields:
         if names := unknown(ours):
             sys.exit(f"these commands are never compared: {names}")
-        different += converse(list(map(int, sys.argv[1:3])))
+        different += converse(servers)
         different += searches.compare(r, redis, ours, count // 5)
     for text in [] if has_fields else SCRIPTS:
-        replies = []
-        for one in (redis, ours):
-            one.send([b"EVAL", text.encode(), b"0"])
-            replies.append(one.reply())
+        replies = [one("EVAL", text, 0) for one in (redis, ours)]
         if replies[0] != replies[1]:
             different += 1
             print(f"script {text!r}\n   redis: {replies[0]!r:.300}\n   ours:  {replies[1]!r:.300}")
     for one in (redis, ours):
-        one.send([b"FLUSHALL"])
-        one.reply()
+        one("FLUSHALL")
     for number in range(count):
         words = more.fields(r) if has_fields else draw(r)
         # A count of keys that is too high makes a key of an empty option, which MULTI refuses at once here.
@@ -531,12 +487,12 @@ def main():
             words = [word or b"x" for word in words]
         if r.random() < 0.05 and words[0].upper() not in SESSION:
             words = IN_SCRIPT + words
-        redis.send(words)
-        ours.send(words)
+        redis.post(words)
+        ours.post(words)
         one = redis.reply()
         try:
             other = ours.reply()
-        except (OSError, EOFError) as failure:
+        except OSError as failure:
             print(f"{number}: {b' '.join(words)[:200]!r} was not answered: {failure}")
             print(f"   queued: {multi[-20:]!r:.2000}")
             sys.exit(1)
@@ -566,7 +522,3 @@ def main():
                 print(f"{number}: {b' '.join(words)[:200]!r}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}")
     print(f"{count} commands, seed {seed}: {different} replies differ")
     sys.exit(1 if different else 0)
-
-
-if __name__ == "__main__":
-    main()

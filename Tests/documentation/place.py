@@ -2,13 +2,14 @@
 import os
 import re
 import shutil
-import signal
 import subprocess
 import tempfile
 import time
-import urllib.request
 
-ADDRESS = "127.0.0.1:6660"
+from harness.node import Server
+
+PORT = 6660
+ADDRESS = f"127.0.0.1:{PORT}"
 #: A node with an admin, where everybody may still make an account.
 ADMIN = {"ADMIN_PASSWORD": "a long secret", "NEEDLETAIL_SIGNUP": "open"}
 
@@ -32,20 +33,8 @@ class Place:
             **(settings or {})}
         self.node = None
         if settings is not None:
-            self.start(self.environment)
-
-    def start(self, environment):
-        with open(os.path.join(self.folder, "log"), "ab") as log:
-            self.node = subprocess.Popen(
-                ["needletail", "--dir", "data"], cwd=self.folder, env=environment, stderr=log)
-        for _ in range(400):
-            try:
-                urllib.request.urlopen(f"http://{ADDRESS}/ready", timeout=5).close()
-                return
-            except OSError:
-                time.sleep(0.05)
-        with open(os.path.join(self.folder, "log")) as log:
-            raise RuntimeError("the node did not start: " + log.read())
+            self.node = Server(["needletail", "--dir", "data"], self.folder + "/log", PORT, self.environment, self.folder)
+            self.node.wait_ready()
 
     def play(self, language, text, seconds=8):
         """What a program prints. One that listens is ended after its first line and a moment."""
@@ -83,6 +72,5 @@ class Place:
 
     def end(self):
         if self.node:
-            self.node.send_signal(signal.SIGKILL)
-            self.node.wait()
+            self.node.kill()
         shutil.rmtree(self.folder, ignore_errors=True)

@@ -15,7 +15,10 @@ import http2_talk
 import http_talk
 import redis_talk
 import socket_talk
-from durable_node import Connection, Failure, Node, request
+from harness import Failure
+from harness.http1 import Connection, request
+from harness.node import Node
+from harness.resp import encoded
 from peer import Peer, carry_out, resident_bytes
 
 # Stands in every value and name of a key that strangers may not see, and in nothing they send.
@@ -51,7 +54,7 @@ class Cast:
             connection.close()
             node.drain()
         finally:
-            node.end()
+            node.kill()
 
 
 def commands_of(node):
@@ -61,7 +64,7 @@ def commands_of(node):
 
     def learn():
         redis = redis_talk.RedisPeer(docs)
-        docs.say(redis_talk.encoded([b"COMMAND", b"DOCS"]) + redis_talk.encoded([b"COMMAND", b"INFO"]))
+        docs.say(encoded(b"COMMAND", b"DOCS") + encoded(b"COMMAND", b"INFO"))
         for _ in range(2):
             found.append((yield from redis.answer()))
     carry_out(node, [learn()])
@@ -326,7 +329,7 @@ class Battle:
     def end(self):
         self.close()
         if self.node:
-            self.node.end()
+            self.node.kill()
 
 
 def fight(battle, places=None, seconds=1e9, verifies=True):

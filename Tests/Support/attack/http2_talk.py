@@ -3,7 +3,7 @@ client of good will would send."""
 import struct
 
 import http_talk
-from durable_node import Failure
+from harness import Failure
 
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
 END_STREAM, END_HEADERS = 1, 4

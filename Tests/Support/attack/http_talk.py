@@ -2,7 +2,7 @@
 client of good will would send."""
 import json
 
-from durable_node import Failure
+from harness import Failure
 from peer import Closed
 
 # Records that everybody may read and nobody else may change: their values show which request was answered.

@@ -10,7 +10,7 @@ import ssl
 import struct
 import time
 
-from durable_node import Failure
+from harness import Failure
 
 # Nothing a node answers takes this long, on whatever machine; a wait that does is a finding.
 SILENCE_S_MAX = 60

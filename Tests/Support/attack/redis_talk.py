@@ -2,7 +2,10 @@
 
 The node says what its commands look like (COMMAND DOCS), so a new command is attacked from its first day on.
 """
-from durable_node import Failure
+from itertools import starmap
+
+from harness import Failure
+from harness.resp import encoded
 from peer import Closed
 
 # Names that strangers may write, that belong to another user, and that no key may have or that are odd.
@@ -36,10 +39,6 @@ COSTLY = {b"auth"}
 
 class Error(bytes):
     """A reply that begins with a minus sign."""
-
-
-def encoded(words):
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
 
 
 def shown(words):
@@ -91,7 +90,7 @@ class RedisPeer:
         """Sends all in one go, and takes one reply for each: not one more, not one less, and its own."""
         self.marks += 1
         mark = b"mark %d" % self.marks
-        self.peer.say(b"".join(map(encoded, [*commands, [b"DISCARD"], [b"PING", mark]])))
+        self.peer.say(b"".join(starmap(encoded, [*commands, [b"DISCARD"], [b"PING", mark]])))
         queued = None
         for words in commands:
             name = words[0].lower()
@@ -135,7 +134,7 @@ class RedisPeer:
     def unheard(self, commands):
         """Between CLIENT REPLY OFF and ON nothing is answered, and ON is."""
         around = [[b"CLIENT", b"REPLY", b"OFF"], *commands, [b"DISCARD"]]
-        self.peer.say(b"".join(map(encoded, around)))
+        self.peer.say(b"".join(starmap(encoded, around)))
         yield from self.pipeline([[b"CLIENT", b"REPLY", b"ON"]])
 
     def confirm(self, words, answer):
@@ -257,15 +256,15 @@ def unheard(random, commands, turn):
 def greed(random):
     """Commands whose replies, or whose own words, are more than a node can hold for everybody."""
     big = [b"big%d" % random.randrange(4)]
-    in_open = encoded([b"SELECT", b"2"]) + encoded([b"SET", *big, b"b" * 900_000])
+    in_open = encoded(b"SELECT", b"2") + encoded(b"SET", *big, b"b" * 900_000)
     name, data = random.choice([
-        ("MGET of 200 large values", encoded([b"MGET", *big * 200])),
-        ("200 times GET of a large value", encoded([b"GET", *big]) * 200),
+        ("MGET of 200 large values", encoded(b"MGET", *big * 200)),
+        ("200 times GET of a large value", encoded(b"GET", *big) * 200),
         ("MULTI, 200 times GET of a large value, EXEC",
-         encoded([b"MULTI"]) + encoded([b"GET", *big]) * 200 + encoded([b"EXEC"])),
-        ("WATCH of long names", encoded([b"WATCH", b"w" * 500_000]) * 20),
-        ("SUBSCRIBE to long names", b"".join(encoded([b"SUBSCRIBE", b"%d" % one + b"s" * 500_000]) for one in range(20))),
-        ("CLIENT SETNAME of a long name", encoded([b"CLIENT", b"SETNAME", b"n" * 900_000])),
-        ("MULTI and nothing but large values", encoded([b"MULTI"]) + encoded([b"SET", *big, b"v" * 900_000]) * 20),
-        ("KEYS, 500 times", encoded([b"KEYS", b"*"]) * 500)])
+         encoded(b"MULTI") + encoded(b"GET", *big) * 200 + encoded(b"EXEC")),
+        ("WATCH of long names", encoded(b"WATCH", b"w" * 500_000) * 20),
+        ("SUBSCRIBE to long names", b"".join(encoded(b"SUBSCRIBE", b"%d" % one + b"s" * 500_000) for one in range(20))),
+        ("CLIENT SETNAME of a long name", encoded(b"CLIENT", b"SETNAME", b"n" * 900_000)),
+        ("MULTI and nothing but large values", encoded(b"MULTI") + encoded(b"SET", *big, b"v" * 900_000) * 20),
+        ("KEYS, 500 times", encoded(b"KEYS", b"*") * 500)])
     return name, in_open + data

@@ -4,7 +4,7 @@ import json
 import struct
 
 import http_talk
-from durable_node import Failure
+from harness import Failure
 from peer import Closed
 
 MEMBERS = {

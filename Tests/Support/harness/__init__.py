@@ -1,0 +1,25 @@
+"""What the Python programs share. It uses the standard library only.
+
+`node` starts servers, `http1` and `resp` talk to them, and `ports` finds free ports.
+"""
+import os
+import time
+
+TOP = os.path.abspath(os.path.join(__file__, "../../../.."))
+TIMEOUT_S = 30
+
+
+class Failure(Exception):
+    """What a test found; the text is for a person."""
+
+
+def until(condition, what, node=None, seconds=TIMEOUT_S, pause=0.002):
+    """Waits for the thing; gives up loudly."""
+    end = time.monotonic() + seconds
+    while True:
+        answer = condition()
+        if answer:
+            return answer
+        if time.monotonic() > end:
+            raise Failure(what + (f"; its log:\n{node.log()}" if node else ""))
+        time.sleep(pause)

@@ -1,0 +1,130 @@
+"""A client of HTTP/1.1, and the socket beneath it."""
+import json
+import socket
+
+from . import TIMEOUT_S, Failure
+
+
+class Link:
+    """A TCP connection to a server. A read raises ConnectionError once the server has closed it."""
+
+    def __init__(self, node, timeout=TIMEOUT_S):
+        self.socket = socket.create_connection((getattr(node, "host", "127.0.0.1"), node.port), timeout)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.unread = bytearray()
+
+    def send(self, data):
+        self.socket.sendall(data)
+
+    def line(self):
+        """The next line, without its end."""
+        while (end := self.unread.find(b"\r\n")) < 0:
+            self._more()
+        line = bytes(self.unread[:end])
+        del self.unread[:end + 2]
+        return line
+
+    def take(self, count):
+        while len(self.unread) < count:
+            self._more()
+        taken = bytes(self.unread[:count])
+        del self.unread[:count]
+        return taken
+
+    def close(self):
+        self.socket.close()
+
+    def _more(self):
+        piece = self.socket.recv(1 << 18)
+        if not piece:
+            raise ConnectionError("closed")
+        self.unread += piece
+
+
+class Answer:
+    def __init__(self, status, headers, body):
+        self.status = status
+        self.headers = headers
+        self.body = body
+
+    @property
+    def json(self):
+        return json.loads(self.body)
+
+    def __repr__(self):
+        return f"{self.status} {self.body[:200]!r}"
+
+
+def request(method, path, body=None, token=None, headers=()):
+    """The bytes of a request; a body that is not bytes becomes JSON."""
+    if body is not None and not isinstance(body, bytes):
+        body = json.dumps(body, separators=(",", ":")).encode()
+    lines = [f"{method} {path} HTTP/1.1", "Host: node"]
+    if token:
+        lines.append(f"Authorization: Bearer {token}")
+    lines += headers
+    if body is not None:
+        lines += ["Content-Type: application/json", f"Content-Length: {len(body)}"]
+    return "\r\n".join(lines).encode() + b"\r\n\r\n" + (body or b"")
+
+
+class Connection(Link):
+    """Requests may be pipelined: `send` any number, `read` as many."""
+
+    def read(self):
+        """The next answer."""
+        answer = self.head()
+        if answer.headers.get("transfer-encoding") == "chunked":
+            answer.body = b"".join(self._chunks())
+        else:
+            answer.body = self.take(int(answer.headers.get("content-length", 0)))
+        return answer
+
+    def head(self):
+        """The next answer without its body."""
+        while (end := self.unread.find(b"\r\n\r\n")) < 0:
+            self._more()
+        lines = self.unread[:end].decode().split("\r\n")
+        headers = {}
+        for line in lines[1:]:
+            name, _, value = line.partition(":")
+            headers[name.lower()] = value.strip()
+        del self.unread[:end + 4]
+        return Answer(int(lines[0].split(" ")[1]), headers, b"")
+
+    def lines(self, head):
+        """The lines of an endless body."""
+        chunks = self._chunks() if head.headers.get("transfer-encoding") == "chunked" \
+            else self._pieces()
+        rest = b""
+        for piece in chunks:
+            *lines, rest = (rest + piece).split(b"\n")
+            yield from lines
+
+    def ask(self, method, path, body=None, token=None, headers=()):
+        self.send(request(method, path, body, token, headers))
+        return self.read()
+
+    def expect(self, status, method, path, body=None, token=None, headers=()):
+        answer = self.ask(method, path, body, token, headers)
+        if answer.status != status:
+            raise Failure(f"{method} {path} was answered {answer}, not {status}")
+        return answer
+
+    def token(self, user, secret):
+        return self.expect(200, "POST", f"/auth/{user}", {"secret": secret}).json["token"]
+
+    def _pieces(self):
+        while True:
+            if not self.unread:
+                self._more()
+            yield self.take(len(self.unread))
+
+    def _chunks(self):
+        while True:
+            count = int(self.line(), 16)
+            piece = self.take(count)
+            self.take(2)
+            if count == 0:
+                return
+            yield piece

@@ -1,0 +1,116 @@
+"""Servers as child processes. Their output goes to a file."""
+import os
+import re
+import subprocess
+from contextlib import closing, suppress
+
+from . import TIMEOUT_S, TOP, Failure, until
+from .http1 import Connection
+from .ports import free_port
+
+
+class Server:
+    """A program that listens on `port`. Without a port, it is read from the node's log."""
+    host = "127.0.0.1"
+    #: A connection would prove less: the socket of a killed node accepts for a moment longer.
+    listening = r" listening .*?addr=127\.0\.0\.1:(\d+)"
+    log_start = 0
+    timeout_s = TIMEOUT_S
+
+    def __init__(self, words, log_path, port=None, env=None, cwd=None):
+        self.words, self.log_path, self.port, self.env, self.cwd = words, log_path, port, env, cwd
+        self.start()
+
+    def start(self):
+        """Starts it, or starts it again. `log` then begins here."""
+        self.log_start = os.path.getsize(self.log_path) if os.path.exists(self.log_path) else 0
+        self.launch(self.words, self.env, self.cwd)
+
+    def launch(self, words, env=None, cwd=None):
+        with open(self.log_path, "ab") as log:
+            self.process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env, cwd=cwd)
+
+    def log(self):
+        with suppress(FileNotFoundError), open(self.log_path, "rb") as file:
+            file.seek(self.log_start)
+            return file.read().decode(errors="replace")
+        return ""
+
+    def wait_listening(self):
+        def listens():
+            if self.process.poll() is not None:
+                raise Failure(f"the node ended with {self.process.returncode}:\n{self.log()}")
+            return re.search(self.listening, self.log())
+        match = until(listens, "the node does not listen", self)
+        self.port = self.port or int(match[1])
+        return self
+
+    def wait_ready(self):
+        """Waits until the files are read and /ready answers 200."""
+        with closing(Connection(self.wait_listening())) as connection:
+            until(lambda: connection.ask("GET", "/ready").status == 200, "the node is not ready", self)
+        return self
+
+    def ask(self, *request, **more):
+        """One request on a connection of its own."""
+        with closing(Connection(self, self.timeout_s)) as connection:
+            return connection.ask(*request, **more)
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def drain(self):
+        self.process.terminate()
+        try:
+            code = self.process.wait(self.timeout_s)
+        except subprocess.TimeoutExpired:
+            self.kill()
+            raise Failure(f"SIGTERM did not end the node:\n{self.log()}") from None
+        if code != 0:
+            raise Failure(f"SIGTERM ended the node with {code}:\n{self.log()}")
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.kill()
+
+
+class Node(Server):
+    """One run of the binary. The kernel chooses its port, unless one is given."""
+
+    def __init__(self, binary, directory, *options, env=None, log=None, shards=None, launcher=(), port=None):
+        self.directory = directory
+        super().__init__(
+            [*launcher, binary, f"127.0.0.1:{port or 0}", "--dir", directory, *options,
+             *(["--shards", str(shards)] if shards else [])],
+            log or directory.rstrip("/") + ".log", port,
+            # A node does not free its memory when it ends. A sanitizer would report that as a leak.
+            {"PATH": os.environ["PATH"], "NEEDLETAIL_SIGNUP": "open", "ASAN_OPTIONS": "detect_leaks=0", **(env or {})})
+
+
+class RedisServer(Server):
+    listening = "Ready to accept connections"
+
+    def __init__(self, directory, *options, binary="redis-server"):
+        port = free_port()
+        super().__init__([binary, "--port", str(port), "--bind", self.host, "--save", "", "--dir", directory, *options],
+                         directory + "/redis.log", port)
+
+    wait_ready = Server.wait_listening
+
+
+def find_binary(given, build="release"):
+    """The binary to test: the given one, or a build of this tree."""
+    path = given or f"{TOP}/.build/{build}/needletail"
+    if not os.access(path, os.X_OK):
+        raise SystemExit(f"{path} is missing; run ./dev build{' --debug' * (build == 'debug')}")
+    return os.path.abspath(path)
+
+
+def has_uring(binary, directory):
+    """Whether --io uring starts here: container runtimes refuse it."""
+    with Node(binary, directory, "--io", "uring", shards=1) as node, suppress(Failure):
+        return bool(node.wait_listening())
+    return False

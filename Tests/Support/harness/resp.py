@@ -1,0 +1,61 @@
+"""A client of Redis' protocol."""
+from . import Failure
+from .http1 import Link
+
+
+class Refusal(Failure):
+    """An error reply."""
+
+
+def encoded(*words):
+    """The bytes of a command. A word is bytes, or is sent as its text."""
+    parts = [b"*%d\r\n" % len(words)]
+    for word in words:
+        if not isinstance(word, bytes):
+            word = str(word).encode()
+        parts.append(b"$%d\r\n%b\r\n" % (len(word), word))
+    return b"".join(parts)
+
+
+class Redis(Link):
+    """Replies become text, numbers, lists and None, and an error is raised. Subclasses choose other forms."""
+    #: The first bytes that a reply may have. Set it to RESP3 before HELLO 3.
+    kinds = b"+-:$*"
+    RESP3 = b"+-:$*_=~>%,#("
+
+    def __call__(self, *words):
+        self.send(encoded(*words))
+        return self.reply()
+
+    def post(self, *commands):
+        self.send(b"".join([encoded(*words) for words in commands]))
+
+    def pipeline(self, *commands):
+        self.post(*commands)
+        return [self.reply() for _ in commands]
+
+    def reply(self):
+        line = self.line()
+        kind, rest = line[:1], line[1:]
+        if kind == b"+":
+            return self.simple(kind, rest)
+        if not line or line[0] not in self.kinds:
+            raise Failure(f"no reply begins like this: {line[:200]!r}")
+        if line[0] not in b"$*_=~>%":
+            return self.simple(kind, rest)
+        if line in (b"$-1", b"*-1", b"_"):
+            return None
+        if line[0] in b"$=":
+            return self.string(self.take(int(rest) + 2)[4 if kind == b"=" else 0:-2])
+        return self.aggregate(kind, [self.reply() for _ in range(int(rest) * (2 if kind == b"%" else 1))])
+
+    def simple(self, kind, text):
+        if kind == b"-":
+            raise Refusal(text.decode())
+        return int(text) if kind == b":" else text.decode()
+
+    def string(self, data):
+        return data.decode(errors="surrogateescape")
+
+    def aggregate(self, kind, items):
+        return dict(zip(items[::2], items[1::2])) if kind == b"%" else items
