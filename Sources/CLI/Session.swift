@@ -308,7 +308,7 @@ struct Session {
             case .lost(let why):
                 printError("Error: \(why)")
                 if !["quit", "shutdown"].contains(name) {
-                    printError("Whether the command was carried out is not known")
+                    printError("Whether the command was executed is not known")
                 }
                 return .failed
             case .reply(.push(let items)) where !streams:

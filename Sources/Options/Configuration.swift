@@ -145,7 +145,7 @@ public struct Configuration: Sendable {
         }
         if memberHeartbeatMs >= silenceMaxMs {
             return
-                "--hf: members would count as dead between two heartbeats; lower it or raise --ttl"
+                "--hf: nodes would count as dead between two heartbeats; lower it or raise --ttl"
         }
         if let tokenKeys, tokenKeys.hasPrefix("https://"), tokenAudience == nil {
             return
@@ -158,7 +158,7 @@ public struct Configuration: Sendable {
                 + "contain; give that as well"
         }
         if join != nil, clusterSecret == nil {
-            return "JOIN: needs CLUSTER_SECRET in the environment, the same as the member has"
+            return "JOIN: needs CLUSTER_SECRET in the environment, the same as the node has"
         }
         if let memoryBytesMax, let shards,
             memoryBytesMax / shards < Configuration.memoryBytesOfShardMin

@@ -93,7 +93,7 @@ public enum Invocation: Sendable {
     ) throws(OptionsError) {
         guard option.isCarriedOut else {
             let remedy = option.way == .environment ? "unset it" : "leave it out"
-            throw OptionsError("\(source): not carried out by this version; \(remedy)")
+            throw OptionsError("\(source): not implemented in this version; \(remedy)")
         }
         configuration.sources[option.name] = source
         guard !option.meaning.read(value, &configuration) else { return }
@@ -179,7 +179,7 @@ private struct Arguments {
     private mutating func takePosition(_ word: String) throws(OptionsError) {
         if given.allSatisfy({ $0.option.way != .position }), subcommand == nil {
             if Arguments.later.contains(word) {
-                throw OptionsError("\(word): not carried out by this version")
+                throw OptionsError("\(word): not implemented in this version")
             }
             if let known = Subcommand(rawValue: word), Arguments.subcommands.contains(known) {
                 subcommand = known

@@ -12,13 +12,13 @@ public struct Option: Sendable {
         case node = "The node"
         case cluster = "The cluster"
         case tls = "TLS"
-        case access = "Who may do what"
-        case http = "HTTP bounds"
-        case log = "Log"
+        case access = "Access control"
+        case http = "HTTP limits"
+        case log = "Logging"
         case secret = "From the environment only"
         case expert = "Experts"
         case test = "Tests only"
-        case later = "Not carried out by this version"
+        case later = "Not implemented in this version"
     }
 
     public enum Default: Sendable, Equatable {

@@ -13,10 +13,10 @@ extension Option {
                 + "IPv4 address it has; port 0 lets the kernel choose."),
         Option(
             "JOIN", .node, .address(ports: 1...65535) { $0.join = $1 },
-            default: .automatic("none: the node is alone, or goes back to the members it knows"),
+            default: .automatic("none: the node is alone, or goes back to the nodes it knows"),
             way: .position,
             brief: "The address of any node of the cluster to join.",
-            doc: "Any member of the cluster to join; CLUSTER_SECRET has to be the same there."),
+            doc: "Any node of the cluster to join; CLUSTER_SECRET has to be the same there."),
         Option(
             "dir", .node,
             .text("PATH", "the path of a directory", where: { !$0.isEmpty }) { $0.dir = $1 },
@@ -85,7 +85,7 @@ extension Option {
         Option(
             "snapshot-after", .node, .size((1 << 20)...(1 << 40)) { $0.snapshotAfterBytes = $1 },
             default: .value("64MiB"),
-            doc: "Log written since the last snapshot after which the next is taken; at least "
+            doc: "Journal written since the last snapshot after which the next is taken; at least "
                 + "twice the size of the last one, and as much as all records have."),
         Option(
             "snapshot-every", .node,
@@ -158,14 +158,14 @@ extension Option {
         Option(
             "engine-port", .cluster, .whole(1...65535) { $0.enginePort = $1 },
             default: .automatic("the node's port + 10000"),
-            doc: "Where the engine listens for those of the other members."),
+            doc: "Where the engine listens for those of the other nodes."),
         Option(
             "ttl", .cluster, .milliseconds(500...60_000) { $0.silenceMaxMs = $1 },
             default: .value("1500ms"),
-            doc: "A member without a message for so long is taken for dead."),
+            doc: "A node without a message for so long is taken for dead."),
         Option(
             "hf", .cluster, .milliseconds(100...1000) { $0.memberHeartbeatMs = $1 },
-            default: .value("300ms"), doc: "The time between a member's heartbeats."),
+            default: .value("300ms"), doc: "The time between a node's heartbeats."),
         Option(
             "consistency", .cluster, .choice { $0.consistency = $1 }, default: .value("eventual"),
             doc: "For private spaces, and for tables without a setting of their own."),
@@ -292,7 +292,7 @@ extension Option {
         Option(
             "turn-requests", .http, .whole(1...65_536) { $0.turnRequestsMax = $1 },
             default: .value("64"),
-            doc: "Requests of one connection carried out before another connection's turn."),
+            doc: "Requests of one connection executed before another connection's turn."),
         Option(
             "turn-bytes", .http, .size(1024...(16 << 20)) { $0.turnBytesMax = $1 },
             default: .value("64KiB"),
@@ -336,7 +336,7 @@ extension Option {
             "CLUSTER_SECRET", .secret, .secret(16...1024) { $0.clusterSecret = $1 },
             default: .automatic("the node runs alone, and nobody can join it"), way: .environment,
             brief: "The same on all nodes of a cluster; 16 bytes or more.",
-            doc: "What the members of a cluster have in common. It is proven and never sent."),
+            doc: "What the nodes of a cluster have in common. It is proven and never sent."),
         Option(
             "DATABASE_URL", .secret, .databaseURL { $0.databaseURL = $1 },
             default: .automatic("accounts are kept in --dir"), way: .environment,

@@ -28,7 +28,7 @@ public enum HTTPPage {
             token = needletail.post("\(Operation.node)/auth/alice", {"secret": "open sesame"})["token"]
             ```
 
-            Errors are always `{"error":"one sentence"}`. A query parameter or a member of a body that is not
+            Errors are always `{"error":"one sentence"}`. A query parameter or a field of a body that is not
             listed here is refused by name, never ignored. `HEAD` answers as `GET` does, without the body;
             `OPTIONS` says in `Allow` what a path takes.
 

@@ -3,7 +3,7 @@ extension Reply {
         Reply(status: 200, text: text, schema: Schemas.reference("Message"))
     }
 
-    fileprivate static let ended = error(401, "No token, or one that has ended.")
+    fileprivate static let ended = error(401, "No token, or one that has expired.")
     fileprivate static let notPersonal = error(
         403, "An API key or an application's token may not do this.")
 }
@@ -143,7 +143,7 @@ extension Paths {
                 ),
                 replies: [
                     Reply(status: 200, text: "A token.", schema: Schemas.reference("Token")),
-                    .badRequest, .error(401, "The token has ended, or the secret is wrong."),
+                    .badRequest, .error(401, "The token has expired, or the secret is wrong."),
                     .notPersonal, .error(429, "Too many wrong secrets."),
                     .error(503, "Too many logins at once: try again in a few seconds."),
                 ],

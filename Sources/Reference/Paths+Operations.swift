@@ -28,7 +28,7 @@ extension Paths {
         answer: #"{"status":"ready"}"#)
 
     static let metrics = figures(
-        "/metrics", "getMetrics", "Read the node's figures",
+        "/metrics", "getMetrics", "Read the node's metrics",
         "JSON, or the text of Prometheus where `Accept` asks for it: see [operations](operations.md).",
         schema: #"{"type":"object","required":["node_id","key_count","wal_size","timestamp"]}"#,
         replies: [.badRequest],
@@ -37,7 +37,7 @@ extension Paths {
     )
 
     static let stats = figures(
-        "/stats", "getStats", "Read a few figures for a dashboard", "",
+        "/stats", "getStats", "Read a few metrics for a dashboard", "",
         schema: #"{"type":"object","required":["tables","total_keys","total_requests"]}"#,
         replies: [.badRequest],
         answer:
@@ -69,7 +69,7 @@ extension Paths {
                 ),
                 replies: [
                     Reply(
-                        status: 200, text: "The member's part of the handshake, sealed likewise.",
+                        status: 200, text: "The node's part of the handshake, sealed likewise.",
                         schema: #"{"type":"object","required":["sealed"]}"#),
                     .badRequest,
                     .error(403, "The secrets differ, or this node has none."),
@@ -85,13 +85,14 @@ extension Paths {
         operations: [
             Operation(
                 method: "POST", name: "takeSnapshot", title: "Take a snapshot now",
-                text: "Answers when it is on the disk. The log before it is cut.", access: .admin,
+                text: "Answers when it is on the disk. The journal before it is cut.",
+                access: .admin,
                 replies: [
                     Reply(
                         status: 200, text: "It is there.",
                         schema:
                             #"{"type":"object","required":["status","records","bytes","ms"]}"#),
-                    .badRequest, .error(401, "No token, or one that has ended."), .notAdmin,
+                    .badRequest, .error(401, "No token, or one that has expired."), .notAdmin,
                     .error(409, "One is being taken, or failed a moment ago."),
                     .error(503, "It failed: the log says why."),
                 ],

@@ -71,7 +71,8 @@ extension Reply {
         Reply(status: status, text: text, schema: Schemas.reference("Error"))
     }
 
-    static let noToken = error(401, "No token, a token that has ended, or somebody else's record.")
+    static let noToken = error(
+        401, "No token, a token that has expired, or somebody else's record.")
     static let notReadable = error(401, "The table is not open to all: send a token.")
     static let notFound = error(404, "There is no such record.")
     static let badRequest = error(400, "The sentence says what is wrong with the request.")
@@ -127,14 +128,14 @@ extension Paths {
                         #"{"value":{"state":"boarding","gate":"B42"},"version":1,"timestamp":1797508689136,"owner":"alice","expires_at":1797595089136}"#
                 )),
             Operation(
-                method: "PATCH", name: "patchRecord", title: "Change members of a record",
+                method: "PATCH", name: "patchRecord", title: "Change fields of a record",
                 text: """
                     The body is a JSON merge patch (RFC 7396): members that it names are set, those that are \
                     `null` go, all others stay.
                     """,
                 access: .owner, parameters: [.table, .key, .ttl, .ifMatch],
                 body: Body(
-                    text: "The members to change.", schema: #"{"type":"object"}"#,
+                    text: "The fields to change.", schema: #"{"type":"object"}"#,
                     types: ["application/json", "application/merge-patch+json"]),
                 replies: [
                     .record(200, "The record as it is now."), .badRequest, .noToken, .notFound,
@@ -303,7 +304,8 @@ extension Paths {
                     schema: Schemas.reference("TableRules")),
                 replies: [
                     Reply(status: 200, text: "The rules.", schema: Schemas.reference("Table")),
-                    .badRequest, .error(401, "No token, or one that has ended."), .notAdmin, .full,
+                    .badRequest, .error(401, "No token, or one that has expired."), .notAdmin,
+                    .full,
                 ],
                 sample: Sample(
                     "/notes", body: #"{"read":"owner"}"#,

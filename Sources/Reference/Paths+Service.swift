@@ -3,7 +3,7 @@ extension Reply {
         429,
         "More requests than [`--rate`](service.md#limits) allows. `Retry-After` says when to come back."
     )
-    fileprivate static let noKey = error(401, "No API key or token, or one that has ended.")
+    fileprivate static let noKey = error(401, "No API key or token, or one that has expired.")
     fileprivate static let noScope = error(403, "The API key's scopes or topics leave this out.")
     fileprivate static let taken = error(409, "Somebody has the username or the e-mail address.")
     fileprivate static let stored = Reply(

@@ -294,14 +294,14 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(complaint(["--jwt-secret=s"])?.contains("as JWT_SECRET") == true)
     }
 
-    @Test func `whatever this version does not carry out is refused, never ignored`() {
+    @Test func `whatever this version does not implement is refused, never ignored`() {
         for option in Option.table where !option.isCarriedOut {
             let takesValue = option.meaning.takesValue
             switch option.way {
             case .flag:
                 let line = takesValue ? [option.spelling, "1"] : [option.spelling]
                 let expected =
-                    "needletail: \(option.spelling): not carried out by this version; leave it out"
+                    "needletail: \(option.spelling): not implemented in this version; leave it out"
                 #expect(complaint(line) == expected)
             case .position:
                 #expect(complaint(["127.0.0.1:1", "127.0.0.1:2"])?.contains("not carried") == true)
@@ -315,7 +315,7 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
 
     @Test(arguments: ["backup", "restore"])
     func `a subcommand that is still to come is refused by name`(_ word: String) {
-        #expect(complaint([word, "x"]) == "needletail: \(word): not carried out by this version")
+        #expect(complaint([word, "x"]) == "needletail: \(word): not implemented in this version")
     }
 
     @Test func `migrate takes its database from the environment, and repeats no URL`() throws {

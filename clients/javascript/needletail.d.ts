@@ -42,7 +42,7 @@ export interface WatchOptions extends Options {
    * `refused`: this may not be watched, and the watch is over.
    */
   onState?: (state: 'live' | 'away' | 'refused', error?: Error) => void
-  /** Seconds without a sign of life after which the connection is made anew: 45, three heartbeats. */
+  /** Seconds without a heartbeat after which the connection is made anew: 45, three heartbeats. */
   silence?: number
 }
 

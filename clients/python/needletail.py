@@ -20,7 +20,7 @@ __all__ = ["Refused", "delete", "get", "patch", "post", "put", "watch"]
 
 
 class Refused(Exception):
-    """The node's answer to a request that it did not carry out: its sentence, and the `status`."""
+    """The node's answer to a request that it did not execute: its sentence, and the `status`."""
 
     def __init__(self, status, body):
         super().__init__(body.get("error", f"HTTP status {status}"))
@@ -87,7 +87,7 @@ def watch(url, token=None, headers=None, silence=45):
     """Yields the present state, then every change, for as long as it is asked.
 
     It connects again by itself, and then yields only what has changed meanwhile. `token` may be a
-    function: it is called for each connection. After `silence` seconds without a sign of life the
+    function: it is called for each connection. After `silence` seconds without a heartbeat the
     connection counts as lost; a node gives one every 15 seconds.
     """
     known = {}
@@ -142,7 +142,7 @@ def watch(url, token=None, headers=None, silence=45):
                             if changed(change):
                                 yield change
                         last = message.get("id", last)
-                    # An id, or a sign of life, comes when the present state is complete.
+                    # An id, or a heartbeat, comes when the present state is complete.
                     if name or ("id" in message and not event):
                         for table, key in list(doubted):
                             change = {"event": "Deleted", "table": table, "key": key}

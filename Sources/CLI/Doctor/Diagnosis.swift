@@ -100,7 +100,7 @@ enum Diagnosis {
         let how =
             isLate
             ? "the node's first line was not there after \(seconds(firstBytesMs))"
-            : "nothing came for \(seconds(silence)), and the node sends a sign of life every 15 s"
+            : "nothing came for \(seconds(silence)), and the node sends a heartbeat every 15 s"
         return Finding(
             what: "Something holds bytes back: \(how).",
             cures: cures(seen) {

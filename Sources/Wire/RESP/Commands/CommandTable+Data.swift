@@ -162,26 +162,26 @@ extension CommandTable {
             "key milliseconds" + expireSyntax, "Gives a key a time to live in milliseconds."),
         CommandRow(
             .expireat, -3, [.write, .fast], .one, .generic, "1.2.0",
-            "key unix-time-seconds" + expireSyntax, "Gives a key a time at which it ends."),
+            "key unix-time-seconds" + expireSyntax, "Gives a key a time at which it expires."),
         CommandRow(
             .pexpireat, -3, [.write, .fast], .one, .generic, "2.6.0",
             "key unix-time-milliseconds" + expireSyntax,
-            "Gives a key a time at which it ends, in milliseconds."),
+            "Gives a key a time at which it expires, in milliseconds."),
         CommandRow(
             .ttl, 2, [.readonly, .fast], .one, .generic, "1.0.0", "key",
-            "How many seconds a key has left; -1 without end, -2 without key."),
+            "How many seconds a key has left; -1 without expiry, -2 without key."),
         CommandRow(
             .pttl, 2, [.readonly, .fast], .one, .generic, "2.6.0", "key",
-            "How many milliseconds a key has left; -1 without end, -2 without key."),
+            "How many milliseconds a key has left; -1 without expiry, -2 without key."),
         CommandRow(
             .expiretime, 2, [.readonly, .fast], .one, .generic, "7.0.0", "key",
-            "When a key ends, in seconds since 1970."),
+            "When a key expires, in seconds since 1970."),
         CommandRow(
             .pexpiretime, 2, [.readonly, .fast], .one, .generic, "7.0.0", "key",
-            "When a key ends, in milliseconds since 1970."),
+            "When a key expires, in milliseconds since 1970."),
         CommandRow(
             .persist, 2, [.write, .fast], .one, .generic, "2.2.0", "key",
-            "Lets a key live on without end."),
+            "Removes a key's expiry."),
         CommandRow(
             .wait, 3, [.noscript], .none, .generic, "3.0.0", "numreplicas timeout",
             "Waits until replicas have the writes made so far; how many have."),

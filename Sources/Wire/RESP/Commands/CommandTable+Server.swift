@@ -67,7 +67,7 @@ extension CommandTable {
             "1.2.0", "", "Begins a transaction: what follows is queued."),
         CommandRow(
             .exec, 1, [.noscript, .loading, .stale, .skipSlowlog], .none, .transactions, "1.2.0",
-            "", "Carries out what was queued, at once.", "Depends on the commands"),
+            "", "Runs the queued commands, at once.", "Depends on the commands"),
         CommandRow(
             .discard, 1, [.noscript, .loading, .stale, .fast, .allowBusy], .none, .transactions,
             "2.0.0", "", "Forgets what was queued.", "O(N) for N commands"),
@@ -267,7 +267,7 @@ extension CommandTable {
         CommandRow(
             .bgrewriteaof, 1, [.admin, .noscript, .noAsyncLoading, .adminOnly], .none, .server,
             "1.0.0", "",
-            "Writes a snapshot, after which the log is cut."),
+            "Writes a snapshot, after which the journal is cut."),
         CommandRow(
             .role, 1, [.noscript, .loading, .stale, .fast, .dangerous], .none, .server, "2.8.12",
             "", "What the server is to others."),

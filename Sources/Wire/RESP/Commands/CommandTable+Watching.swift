@@ -50,7 +50,7 @@ extension CommandTable {
                     sub: "purge", 2, anyFlags, .server, "4.0.0", "",
                     "Taken and without effect: memory goes back by itself."),
                 CommandRow(
-                    sub: "stats", 2, anyFlags, .server, "4.0.0", "", "The figures of INFO memory."),
+                    sub: "stats", 2, anyFlags, .server, "4.0.0", "", "The metrics of INFO memory."),
                 CommandRow(
                     sub: "usage", -3, [.readonly], .server, "4.0.0", "key [SAMPLES count]",
                     "How many bytes a key takes, with its value.", keys: .second),

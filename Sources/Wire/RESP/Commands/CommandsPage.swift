@@ -38,7 +38,7 @@ public enum CommandsPage {
         case .hash: "Hashes"
         case .set: "Sets"
         case .sortedSet: "Sorted sets"
-        case .geo: "Places on earth"
+        case .geo: "Geo commands"
         case .bitmap: "Bits"
         case .hyperloglog: "Counts of different elements"
         case .pubsub: "Channels"
