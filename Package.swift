@@ -29,13 +29,35 @@ let small = strict + [.unsafeFlags(["-Osize"], .when(configuration: .release))]
 let alwaysOptimised =
     strict + [.unsafeFlags(["-O", "-assert-config", "Debug"], .when(configuration: .debug))]
 
+/// A library in Sources, with its one README. `links` are the system's libraries, in the linker's order.
+func module(
+    _ name: String, _ uses: [Target.Dependency] = [], _ settings: [SwiftSetting] = strict,
+    links: [String] = [], path: String? = nil
+) -> Target {
+    .target(
+        name: name, dependencies: uses, path: path, exclude: ["README.md"], swiftSettings: settings,
+        linkerSettings: links.map { .linkedLibrary($0) })
+}
+
+func program(
+    _ name: String, _ uses: [Target.Dependency], _ settings: [SwiftSetting] = strict,
+    path: String? = nil, exclude: [String] = []
+) -> Target {
+    .executableTarget(
+        name: name, dependencies: uses, path: path, exclude: exclude, swiftSettings: settings)
+}
+
+func tests(_ name: String, _ uses: [Target.Dependency], exclude: [String] = []) -> Target {
+    .testTarget(name: name, dependencies: uses, exclude: exclude, swiftSettings: testing)
+}
+
 /// Tests of the real binary over real sockets. There are four such targets, because the compiler reads
 /// all files of a target for each file that it compiles.
 func serverTests(_ name: String, also: [Target.Dependency] = []) -> Target {
-    .testTarget(
-        name: name, dependencies: ["TestClient", "Wire", "needletail", "leash"] + also,
-        swiftSettings: testing)
+    tests(name, ["TestClient", "Wire", "needletail", "leash"] + also)
 }
+
+let openSSL = ["ssl", "crypto"]
 
 let package = Package(
     name: "needletail",
@@ -45,219 +67,99 @@ let package = Package(
         .executable(name: "needletail-bench", targets: ["needletail-bench"]),
     ],
     targets: [
+        // C: the system's libraries, and our own.
         .systemLibrary(name: "CLiburing", providers: [.apt(["liburing-dev"])]),
         .systemLibrary(name: "COpenSSL", providers: [.apt(["libssl-dev"])]),
         .systemLibrary(name: "CNghttp2", providers: [.apt(["libnghttp2-dev"])]),
         .systemLibrary(name: "CZlib", providers: [.apt(["zlib1g-dev"])]),
         .systemLibrary(name: "CZstd", providers: [.apt(["libzstd-dev"])]),
         .target(name: "CMachine"),
+        .target(name: "CBytes"),
         .target(name: "CConsole", exclude: ["files"]),
         .target(name: "CGlibc"),
         .target(name: "CPostgres"),
         .target(
             name: "CScripts", cSettings: [.unsafeFlags(["-O2"])],
             linkerSettings: [.linkedLibrary(":liblua5.1.a")]),
-        .target(
-            name: "Machine", dependencies: ["CLiburing", "CMachine"], exclude: ["README.md"],
-            swiftSettings: strict,
-            linkerSettings: [.linkedLibrary(":liburing.a")]),
-        .target(name: "Invariant", swiftSettings: strict),
-        .target(
-            name: "Wire", dependencies: ["Invariant"],
-            exclude: [
-                "HTTP/README.md", "JSON/README.md", "RESP/README.md", "RESP/Commands/README.md",
-                "WebSocket/README.md",
-            ],
-            swiftSettings: alwaysOptimised),
-        .target(name: "CKeyspace"),
-        .target(
-            name: "Keyspace", dependencies: ["Invariant", "CKeyspace"],
-            exclude: ["README.md", "Collections/README.md"],
-            swiftSettings: alwaysOptimised),
-        .target(name: "CJournal"),
-        .target(
-            name: "Journal", dependencies: ["Invariant", "Keyspace", "CJournal", "CZstd"],
-            exclude: ["README.md", "RDB/README.md"], swiftSettings: small,
-            linkerSettings: [.linkedLibrary("zstd")]),
-        .target(
-            name: "Cluster", dependencies: ["Keyspace"], exclude: ["README.md"],
-            swiftSettings: strict),
-        .target(
-            name: "Engine",
-            dependencies: ["Cluster", "Machine", "CMachine", "Wire", "TLS", "COpenSSL"],
-            exclude: ["README.md"], swiftSettings: small),
-        .target(
-            name: "Simulation", dependencies: ["Journal", "Keyspace", "Cluster"],
-            exclude: ["README.md"], swiftSettings: strict),
-        .target(
-            name: "Identity", dependencies: ["Invariant", "COpenSSL", "Wire"],
-            exclude: ["README.md"],
-            swiftSettings: small, linkerSettings: [.linkedLibrary("crypto")]),
-        .target(
-            name: "TLS", dependencies: ["Invariant", "COpenSSL"], exclude: ["README.md"],
-            swiftSettings: small,
-            // In this order: the one needs the other.
-            linkerSettings: [.linkedLibrary("ssl"), .linkedLibrary("crypto")]),
-        .target(
-            name: "HTTP2", dependencies: ["Invariant", "CNghttp2"], exclude: ["README.md"],
-            swiftSettings: strict, linkerSettings: [.linkedLibrary("nghttp2")]),
-        .target(
-            name: "Compression", dependencies: ["Invariant", "CZlib", "CZstd"],
-            exclude: ["README.md"],
-            swiftSettings: strict,
-            linkerSettings: [.linkedLibrary("z"), .linkedLibrary("zstd")]),
-        .target(name: "Options", exclude: ["README.md"], swiftSettings: small),
-        .target(
-            name: "Buffers", dependencies: ["Machine", "Wire", "Keyspace", "Compression"],
-            exclude: ["README.md"], swiftSettings: strict),
-        .target(
-            name: "Storage",
-            dependencies: [
-                "Buffers", "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options",
-                "Cluster",
-            ],
-            exclude: ["README.md"], swiftSettings: strict),
-        .target(
-            name: "RedisCommands",
-            dependencies: [
-                "Storage", "Buffers", "Machine", "Invariant", "Wire", "Keyspace", "Journal",
-                "CScripts",
-            ],
-            exclude: ["README.md"], swiftSettings: strict),
-        .target(
-            name: "HTTPAPI",
-            dependencies: ["Invariant", "Wire", "Keyspace", "Identity", "Compression"],
-            exclude: ["README.md"], swiftSettings: strict),
-        .target(
-            name: "Accounts",
-            dependencies: [
-                "Storage", "Machine", "Wire", "Keyspace", "Identity", "Options", "CPostgres",
-            ],
-            exclude: ["README.md"], swiftSettings: strict),
-        .target(
-            name: "Node",
-            dependencies: [
-                "RedisCommands", "Storage",
-                "Buffers",
-                "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "TLS", "HTTP2",
-                "Cluster", "Engine", "Compression", "HTTPAPI", "CConsole", "Accounts", "CScripts",
-            ],
-            exclude: [
-                "README.md", "Accounts/README.md", "Cluster/README.md", "Durability/README.md",
-                "HTTP/README.md", "Mail/README.md", "Operations/README.md",
-                "RESP/Collections/README.md", "RESP/README.md", "RESP/Scripts/README.md",
-                "RESP/Server/README.md", "Shard/README.md",
-                "Store/README.md", "Streams/README.md", "TLS/README.md", "Tables/README.md",
-                "Transport/README.md", "WebSocket/README.md",
-            ],
-            swiftSettings: strict),
-        .target(name: "Reference", exclude: ["README.md"], swiftSettings: strict),
-        .executableTarget(
-            name: "needletail", dependencies: ["Node", "Options", "CGlibc"], swiftSettings: strict),
-        .target(
-            name: "CLI", dependencies: ["Wire", "COpenSSL"], exclude: ["README.md"],
-            swiftSettings: strict,
-            linkerSettings: [.linkedLibrary("ssl"), .linkedLibrary("crypto")]),
-        .executableTarget(
-            name: "needletail-cli", dependencies: ["CLI", "CGlibc"], swiftSettings: strict),
-        .target(
-            name: "Bench", dependencies: ["Machine", "CMachine", "COpenSSL"],
-            exclude: ["Load/README.md"],
-            swiftSettings: strict,
-            linkerSettings: [.linkedLibrary("ssl"), .linkedLibrary("crypto")]),
-        .executableTarget(
-            name: "needletail-bench", dependencies: ["Bench", "CGlibc"], swiftSettings: strict),
-        .executableTarget(
-            name: "keyspace-bench", dependencies: ["Keyspace"], path: "Benchmarks/Keyspace",
-            swiftSettings: strict),
-        .executableTarget(
-            name: "journal-bench", dependencies: ["Journal", "Keyspace", "Simulation"],
-            path: "Benchmarks/Journal", swiftSettings: testing),
-        .executableTarget(
-            name: "function-counts", dependencies: ["Wire", "Keyspace", "Journal", "Simulation"],
-            path: "Benchmarks/Functions", exclude: ["run", "thresholds"], swiftSettings: testing),
-        .executableTarget(
-            name: "journal-soak", dependencies: ["Simulation"], path: "Tests/JournalSoak",
-            swiftSettings: testing),
-        .executableTarget(
-            name: "cluster-soak", dependencies: ["Cluster", "Simulation"],
-            path: "Tests/ClusterSoak", swiftSettings: testing),
-        .executableTarget(
-            name: "crash-probe", dependencies: ["CMachine", "Machine"], path: "Tests/CrashProbe",
-            swiftSettings: strict),
-        .executableTarget(
-            name: "write-pages", dependencies: ["Options", "Wire", "Reference"],
-            path: "Tests/Support/write-pages", swiftSettings: testing),
+
+        // The server, from the lowest module up.
+        module("Machine", ["CLiburing", "CMachine"], links: [":liburing.a"]),
+        module("Invariant"),
+        module("Wire", ["Invariant"], alwaysOptimised),
+        module("Keyspace", ["Invariant", "CBytes"], alwaysOptimised),
+        module("Journal", ["Invariant", "Keyspace", "CBytes", "CZstd"], small, links: ["zstd"]),
+        module("Identity", ["Invariant", "COpenSSL", "Wire"], small, links: ["crypto"]),
+        module("TLS", ["Invariant", "COpenSSL"], small, links: openSSL),
+        module("HTTP2", ["Invariant", "CNghttp2"], links: ["nghttp2"]),
+        module("Compression", ["Invariant", "CZlib", "CZstd"], links: ["z", "zstd"]),
+        module("Cluster", ["Keyspace"]),
+        module("Engine", ["Cluster", "Machine", "CMachine", "Wire", "TLS", "COpenSSL"], small),
+        module("Options", [], small),
+        module("Buffers", ["Machine", "Wire", "Keyspace", "Compression"]),
+        module(
+            "Storage",
+            ["Buffers", "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "Cluster"]),
+        module("RedisCommands", ["Storage", "Buffers", "Invariant", "CScripts"]),
+        module("HTTPAPI", ["Invariant", "Wire", "Keyspace", "Identity", "Compression"]),
+        module("Accounts", ["Storage", "CPostgres"]),
+        module(
+            "Node", ["RedisCommands", "HTTPAPI", "Accounts", "Engine", "TLS", "HTTP2", "CConsole"]),
+        program("needletail", ["Node", "Options", "CGlibc"]),
+
+        // The other two programs.
+        module("CLI", ["Wire", "COpenSSL"], links: openSSL),
+        program("needletail-cli", ["CLI", "CGlibc"]),
+        module("Bench", ["Machine", "CMachine", "COpenSSL"], links: openSSL),
+        program("needletail-bench", ["Bench", "CGlibc"]),
+
+        // For tests, benchmarks and generated pages only.
+        module("Simulation", ["Journal", "Keyspace", "Cluster"]),
+        module("Reference"),
+        program("keyspace-bench", ["Keyspace"], path: "Benchmarks/Keyspace"),
+        program(
+            "journal-bench", ["Journal", "Keyspace", "Simulation"], testing,
+            path: "Benchmarks/Journal"),
+        program(
+            "function-counts", ["Wire", "Keyspace", "Journal", "Simulation"], testing,
+            path: "Benchmarks/Functions", exclude: ["run", "thresholds"]),
+        program("journal-soak", ["Simulation"], testing, path: "Tests/JournalSoak"),
+        program("cluster-soak", ["Cluster", "Simulation"], testing, path: "Tests/ClusterSoak"),
+        program("crash-probe", ["CMachine", "Machine"], path: "Tests/CrashProbe"),
+        program(
+            "write-pages", ["Options", "Wire", "Reference"], testing,
+            path: "Tests/Support/write-pages"),
         .executableTarget(name: "leash", path: "Tests/Support/leash"),
-        .target(
-            name: "TestClient", dependencies: ["Wire", "COpenSSL", "CNghttp2", "CZlib", "CZstd"],
-            path: "Tests/TestClient",
-            exclude: ["README.md"],
+        module(
+            "TestClient", ["Wire", "COpenSSL", "CNghttp2", "CZlib", "CZstd"],
             // Optimised in debug builds too: it hears every byte of the black-box tests.
-            swiftSettings: testing + [.unsafeFlags(["-O"], .when(configuration: .debug))],
-            linkerSettings: [
-                .linkedLibrary("ssl"), .linkedLibrary("crypto"),
-                .linkedLibrary("nghttp2"), .linkedLibrary("z"),
-                .linkedLibrary("zstd"),
-            ]),
-        .target(
-            name: "FaultyServer", dependencies: ["Machine", "CMachine"],
-            path: "Tests/FaultyServer", swiftSettings: testing),
-        .testTarget(
-            name: "BenchTests", dependencies: ["Bench", "FaultyServer", "TestClient"],
-            swiftSettings: testing),
-        .testTarget(
-            name: "MachineTests", dependencies: ["Machine", "crash-probe"], swiftSettings: testing),
-        .testTarget(name: "WireTests", dependencies: ["Wire"], swiftSettings: testing),
-        .testTarget(
-            name: "ClusterTests", dependencies: ["Cluster", "Simulation"], exclude: ["flaws.txt"],
-            swiftSettings: testing),
-        .testTarget(
-            name: "EngineTests", dependencies: ["Engine", "Machine", "TLS"], swiftSettings: testing),
-        .testTarget(name: "KeyspaceTests", dependencies: ["Keyspace"], swiftSettings: testing),
-        .testTarget(
-            name: "JournalTests",
-            dependencies: ["Journal", "Keyspace", "Simulation", "TestClient", "leash"],
-            swiftSettings: testing),
-        .testTarget(
-            name: "TLSTests", dependencies: ["TLS", "COpenSSL"], swiftSettings: testing),
-        .testTarget(
-            name: "HTTP2Tests", dependencies: ["HTTP2", "CNghttp2", "TestClient"],
-            swiftSettings: testing),
-        .testTarget(
-            name: "CompressionTests", dependencies: ["Compression", "TestClient"],
-            swiftSettings: testing),
-        .testTarget(
-            name: "IdentityTests", dependencies: ["Identity", "Wire"], swiftSettings: testing),
+            testing + [.unsafeFlags(["-O"], .when(configuration: .debug))],
+            links: openSSL + ["nghttp2", "z", "zstd"], path: "Tests/TestClient"),
         .target(
             name: "TestBytes", dependencies: ["Wire"], path: "Tests/Support/TestBytes",
             swiftSettings: testing),
-        .testTarget(
-            name: "HTTPAPITests", dependencies: ["HTTPAPI", "Reference", "TestBytes"],
-            swiftSettings: testing),
-        .testTarget(name: "AccountsTests", dependencies: ["Accounts"], swiftSettings: testing),
-        .testTarget(
-            name: "NodeTests",
-            dependencies: [
-                "Node", "Storage", "Wire", "Keyspace", "Identity", "Machine",
-                "Options", "TLS",
-            ],
-            swiftSettings: testing),
-        .testTarget(
-            name: "StorageTests",
-            dependencies: ["TestBytes", "Storage", "Buffers", "Keyspace", "Identity"],
-            swiftSettings: testing),
-        .testTarget(
-            name: "RedisCommandsTests", dependencies: ["RedisCommands", "Keyspace", "Machine"],
-            swiftSettings: testing),
-        .testTarget(name: "OptionsTests", dependencies: ["Options"], swiftSettings: testing),
-        .testTarget(
-            name: "CLITests",
-            dependencies: ["CLI", "Wire", "TestClient", "leash", "needletail", "needletail-cli"],
-            swiftSettings: testing),
-        .testTarget(
-            name: "TidyTests", dependencies: ["write-pages"],
-            swiftSettings: testing),
+        .target(
+            name: "FaultyServer", dependencies: ["Machine", "CMachine"],
+            path: "Tests/FaultyServer", swiftSettings: testing),
+
+        tests("BenchTests", ["Bench", "FaultyServer", "TestClient"]),
+        tests("MachineTests", ["Machine", "crash-probe"]),
+        tests("WireTests", ["Wire"]),
+        tests("ClusterTests", ["Cluster", "Simulation"], exclude: ["flaws.txt"]),
+        tests("EngineTests", ["Engine", "Machine", "TLS"]),
+        tests("KeyspaceTests", ["Keyspace"]),
+        tests("JournalTests", ["Journal", "Keyspace", "Simulation", "TestClient", "leash"]),
+        tests("TLSTests", ["TLS", "COpenSSL"]),
+        tests("HTTP2Tests", ["HTTP2", "CNghttp2", "TestClient"]),
+        tests("CompressionTests", ["Compression", "TestClient"]),
+        tests("IdentityTests", ["Identity", "Wire"]),
+        tests("StorageTests", ["Storage", "TestBytes"]),
+        tests("RedisCommandsTests", ["RedisCommands"]),
+        tests("HTTPAPITests", ["HTTPAPI", "Reference", "TestBytes"]),
+        tests("AccountsTests", ["Accounts"]),
+        tests("NodeTests", ["Node"]),
+        tests("OptionsTests", ["Options"]),
+        tests("CLITests", ["CLI", "Wire", "TestClient", "leash", "needletail", "needletail-cli"]),
+        tests("TidyTests", ["write-pages"]),
         serverTests("HTTPServerTests", also: ["COpenSSL", "CNghttp2"]),
         serverTests("RedisServerTests"),
         serverTests("LiveServerTests"),

@@ -1,4 +1,4 @@
-import CJournal
+import CBytes
 
 /// Numbers in files are little-endian and unaligned.
 extension UnsafeMutableRawPointer {

@@ -1,4 +1,4 @@
-internal import CKeyspace
+internal import CBytes
 import Invariant
 
 /// Maps a key's hash to its record. It is an extendible hash table whose segments are single pages.

@@ -1,4 +1,4 @@
-import CKeyspace
+import CBytes
 import Invariant
 
 /// The per-user limits on keys and bytes, and each user's current usage.

@@ -1,4 +1,4 @@
-import CKeyspace
+import CBytes
 import Glibc
 
 /// A contiguous range of address space, reserved at once and backed with memory on demand.

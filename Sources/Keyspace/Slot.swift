@@ -1,4 +1,4 @@
-import CKeyspace
+import CBytes
 import Glibc
 
 /// Maps a key to one of 16,384 slots, one of 128 placement groups, and one shard of a node.

@@ -69,7 +69,7 @@ public struct Configuration: Sendable {
     /// A plain connection would go around the check of client certificates.
     public var requiresTLS: Bool { tlsOnly || tlsClientCA != nil }
 
-    // Who may do what.
+    // Access control.
     /// nil: requests from this machine in local mode may create accounts, and nobody else.
     public var signup: SignupChoice?
     public var scripts = ScriptsChoice.admin
@@ -80,7 +80,7 @@ public struct Configuration: Sendable {
     public var tokenIssuer: String?
     public var tokenAudience: String?
 
-    // HTTP bounds.
+    // HTTP limits.
     public var headerBytesMax = 0
     public var headerCountMax = 0
     public var idleTimeoutMs = 0

@@ -26,11 +26,6 @@ struct Tree {
         return found.sorted()
     }
 
-    static func folders(below folder: String) -> [String] {
-        names(in: folder).map { "\(folder)/\($0)" }.filter(isFolder)
-            .flatMap { [$0] + folders(below: $0) }
-    }
-
     static func names(in folder: String) -> [String] {
         let path = root.appendingPathComponent(folder).path
         return ((try? FileManager.default.contentsOfDirectory(atPath: path)) ?? []).sorted()

@@ -5,9 +5,6 @@ import Testing
     /// A file is one idea; 600 lines are comfortable, and past this it is two ideas.
     private static let linesMax = 900
 
-    /// A folder with more files than this needs a page that says where to begin.
-    private static let filesWithoutReadme = 7
-
     private static let sources = Tree.files(
         below: "Sources", endingIn: [".swift", ".c", ".h"])
 
@@ -19,13 +16,12 @@ import Testing
         }
     }
 
-    @Test func `a large folder opens with a README`() {
-        for folder in Tree.folders(below: "Sources") {
-            let names = Tree.names(in: folder)
-            let sources = names.filter { $0.hasSuffix(".swift") }
-            if sources.count > TreeTests.filesWithoutReadme {
-                #expect(names.contains("README.md"), "\(folder) has \(sources.count) files")
-            }
+    /// Programs, whose names are in lower case, and modules of C need none.
+    @Test func `a module has one README`() {
+        for name in Tree.names(in: "Sources") where name.first?.isUppercase == true {
+            let files = Tree.files(below: "Sources/\(name)")
+            guard files.contains(where: { $0.hasSuffix(".swift") }) else { continue }
+            #expect(files.filter { $0.hasSuffix(".md") } == ["Sources/\(name)/README.md"])
         }
     }
 

@@ -1,4 +1,4 @@
-#include "CJournal.h"
+#include "CBytes.h"
 
 #include <string.h>
 

@@ -1,6 +1,6 @@
 #define _GNU_SOURCE
 #include <sys/mman.h>
-#include "CKeyspace.h"
+#include "CBytes.h"
 
 const uint16_t nt_crc16_steps[256] = {
     0x0000, 0x1021, 0x2042, 0x3063, 0x4084, 0x50A5, 0x60C6, 0x70E7,

@@ -1,5 +1,4 @@
-// What the keyspace needs and Swift has no word for: an instruction, and a table that is read where it
-// lies.
+// What Keyspace and Journal need and Swift cannot express: processor instructions, and constant tables.
 #pragma once
 
 #include <stdbool.h>
@@ -26,6 +25,13 @@ static inline uint16_t nt_crc16(const uint8_t *bytes, size_t count) {
     if (place < count) crc = (crc << 8 & 0xFFFF) ^ nt_crc16_steps[(crc >> 8) ^ bytes[place]];
     return (uint16_t)crc;
 }
+
+/// CRC-32C (Castagnoli) of `count` bytes, going on from `crc`; 0 is where a checksum begins.
+/// Computed by the processor's own instruction where it has one.
+uint32_t nt_crc32c(uint32_t crc, const void *bytes, size_t count);
+
+/// The same by table, on any processor: what the other is tested against.
+uint32_t nt_crc32c_portable(uint32_t crc, const void *bytes, size_t count);
 
 /// Whether one of the bytes is a `{`: eight at a time, for a call of memchr takes longer than most keys.
 static inline bool nt_has_brace(const uint8_t *bytes, size_t count) {
