@@ -34,10 +34,11 @@ from urllib.request import urlopen
 
 top = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 sys.path.insert(0, os.path.join(top, "Tests/Support"))
-from cluster_nodes import ADMIN, Member, Redis, eventually, free_port  # noqa: E402
+from cluster_nodes import ADMIN, Member, Redis, eventually  # noqa: E402
 from cluster_promises import log_in, same, settle  # noqa: E402
 from cluster_strong import Strong, await_majority, make_strong  # noqa: E402
-from durable_node import Connection, request  # noqa: E402
+from harness.http1 import Connection, request  # noqa: E402
+from harness.ports import free_port  # noqa: E402
 
 BINARY = os.environ.get("NEEDLETAIL", os.path.join(top, ".build/release/needletail"))
 ENGINE = os.path.join(top, ".build/engine/nats-server")

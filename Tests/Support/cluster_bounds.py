@@ -4,11 +4,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
-from cluster_nodes import PATIENCE_S, Redis, Refusal, eventually
+from cluster_nodes import PATIENCE_S, Redis, eventually
 from cluster_operation import members
 from cluster_promises import BRIEF, LONG, refused, same, settle
 from cluster_strong import Strong, await_majority, make_strong
-from durable_node import Connection, request
+from harness.http1 import Connection, request
+from harness.resp import Refusal
 
 
 def peak_mib(node):

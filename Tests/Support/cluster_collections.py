@@ -3,10 +3,11 @@ import random
 import time
 from contextlib import closing, suppress
 
-from cluster_nodes import ADMIN, Redis, Refusal, eventually
+from cluster_nodes import ADMIN, Redis, eventually
 from cluster_operation import gauge
 from cluster_promises import BRIEF, LONG, log_in, same, settle
-from durable_node import Failure
+from harness import Failure
+from harness.resp import Refusal
 
 NAMES = [f"member {number:040}" for number in range(2000)]
 

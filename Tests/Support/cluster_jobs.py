@@ -4,9 +4,10 @@ import time
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 
-from cluster_nodes import Redis, Refusal, eventually
+from cluster_nodes import Redis, eventually
 from cluster_promises import settle
-from durable_node import Failure
+from harness import Failure
+from harness.resp import Refusal
 
 CONFIRMED_MIN = 100
 

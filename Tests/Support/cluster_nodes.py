@@ -1,15 +1,15 @@
 """Members of a cluster as child processes, each in a network namespace of its own where that is allowed."""
 import os
-import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
-from durable_node import Connection, Failure, until
+from harness import Failure, resp, until
+from harness.node import Server
+from harness.ports import free_port
 from small_disk import Mount
 
 ADMIN = "the operator's secret"
@@ -36,16 +36,6 @@ def enter_own_network():
     return False
 
 
-def free_port():
-    """A port that is free, as is its engine's. Both lie below those that the kernel gives to clients."""
-    while True:
-        port = random.SystemRandom().randrange(11000, 21000)
-        with suppress(OSError), socket.socket() as own, socket.socket() as engine:
-            own.bind(("127.0.0.1", port))
-            engine.bind(("127.0.0.1", port + 10000))
-            return port
-
-
 def together(work, things):
     with ThreadPoolExecutor(len(things)) as pool:
         return list(pool.map(work, things))
@@ -58,7 +48,9 @@ def eventually(condition, what):
     return until(holds, what, seconds=PATIENCE_S, pause=0.05)
 
 
-class Member:
+class Member(Server):
+    timeout_s = PATIENCE_S
+
     def __init__(self, number, command, folder, has_network, wants_disk=False):
         self.name = f"node{number}"
         self.directory = os.path.join(folder, self.name)
@@ -93,12 +85,9 @@ class Member:
         environment = {"PATH": os.environ["PATH"], "NEEDLETAIL_SIGNUP": "open", "ADMIN_PASSWORD": ADMIN,
                        "NEEDLETAIL_RATE": "1000000/s,1000000", "CLUSTER_SECRET": "a secret of the tests",
                        **self.environment}
-        self.log_start = len(self.log())
-        with open(self.log_path, "ab") as log:
-            self.process = subprocess.Popen(
-                [*self.inside.split(), *self.command, "--dir", self.directory, *options, listen, *join],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                env={name: value for name, value in environment.items() if value is not None})
+        self.run_start = len(self.log())
+        self.launch([*self.inside.split(), *self.command, "--dir", self.directory, *options, listen, *join],
+                    {name: value for name, value in environment.items() if value is not None})
         return self
 
     def wait_ready(self):
@@ -109,14 +98,9 @@ class Member:
         eventually(is_ready, f"{self.name} does not become ready")
         return self
 
-    def log(self):
-        with suppress(FileNotFoundError), open(self.log_path, errors="replace") as file:
-            return file.read()
-        return ""
-
     def ends_with(self, words):
         """This run ends with code 1, and its log has these words."""
-        if (code := self.process.wait(PATIENCE_S)) != 1 or words not in self.log()[self.log_start:]:
+        if (code := self.process.wait(PATIENCE_S)) != 1 or words not in self.log()[self.run_start:]:
             raise Failure(f"{self.name} ended with {code}, and should end with 1 and say: {words}")
 
     def print_log(self):
@@ -141,11 +125,6 @@ class Member:
         if self.process:
             self.process.wait()
 
-    def drain(self):
-        self.process.terminate()
-        if self.process.wait(PATIENCE_S) != 0:
-            raise Failure(f"SIGTERM ended {self.name} with {self.process.returncode}")
-
     def wipe(self):
         self.kill()
         shutil.rmtree(self.directory, ignore_errors=True)
@@ -165,10 +144,6 @@ class Member:
             run(f"{self.inside} ip route {verb} blackhole {other.host}"
                 f" && {other.inside} ip route {verb} blackhole {self.host}")
 
-    def ask(self, *request, **more):
-        with closing(Connection(self, PATIENCE_S)) as connection:
-            return connection.ask(*request, **more)
-
     def expect(self, status, *request, **more):
         answer = self.ask(*request, **more)
         if answer.status != status:
@@ -183,36 +158,7 @@ class Member:
         return self.ask("GET", "/stats").json["cluster"]["alive"]
 
 
-class Refusal(Failure):
-    """An error reply of RESP."""
-
-
-class Redis(Connection):
+class Redis(resp.Redis):
     def __init__(self, node):
         super().__init__(node, PATIENCE_S)
         self("AUTH", ADMIN)
-
-    def __call__(self, *words):
-        return self.pipeline(words)[0]
-
-    def pipeline(self, *commands):
-        self.post(*commands)
-        return [self.reply() for _ in commands]
-
-    def post(self, *commands):
-        self.send("".join(
-            f"*{len(words)}\r\n" + "".join(f"${len(str(word))}\r\n{word}\r\n" for word in words)
-            for words in commands).encode())
-
-    def reply(self):
-        line = self.line().decode()
-        kind, text = line[0], line[1:]
-        if kind == "-":
-            raise Refusal(text)
-        if kind in "+:":
-            return int(text) if kind == ":" else text
-        if text == "-1":
-            return None
-        if kind == "*":
-            return [self.reply() for _ in range(int(text))]
-        return self.take(int(text) + 2)[:-2].decode()

@@ -9,10 +9,11 @@ import time
 from contextlib import ExitStack, closing, contextmanager
 from itertools import islice
 
-from cluster_nodes import ADMIN, PATIENCE_S, Member, Redis, eventually, free_port, together
+from cluster_nodes import ADMIN, PATIENCE_S, Member, Redis, eventually, together
 from cluster_promises import BRIEF, LONG, log_in, refused, same, settle
 from cluster_strong import EVENTUAL, Strong, await_majority, make_strong, open_socket
-from durable_node import Connection, request
+from harness.http1 import Connection, request
+from harness.ports import free_port
 
 
 @contextmanager

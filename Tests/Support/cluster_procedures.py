@@ -9,11 +9,14 @@ import subprocess
 import time
 from contextlib import closing, contextmanager, suppress
 
-from cluster_nodes import ADMIN, PATIENCE_S, Member, Redis, Refusal, eventually, free_port, run, together
+from cluster_nodes import ADMIN, PATIENCE_S, Member, Redis, eventually, run, together
 from cluster_operation import gauge, members, option, three_running
 from cluster_promises import BRIEF, LONG, await_minority, is_down, log_in, refused, same, settle
 from cluster_strong import Strong, await_majority, make_strong
-from durable_node import Connection, Failure
+from harness import Failure
+from harness.http1 import Connection
+from harness.ports import free_port
+from harness.resp import Refusal
 from small_disk import Mount
 
 
@@ -156,7 +159,7 @@ def procedure_restore_all_nodes_from_one_backup(nodes, spare):
         done(one, "SET", "later", 1)
         together(Member.wipe, [one, two, three])
         restore(two)
-        await_warning(two.start(), "directory was copied or moved", two.log_start)
+        await_warning(two.start(), "directory was copied or moved", two.run_start)
         eventually(lambda: is_down(two, "SET", "early", 1), "the copy takes writes")
         two.expect(503, "GET", "/ready")
         done(two, "CLUSTER", "FORGET", one.name, "FORCE")
@@ -307,7 +310,7 @@ def a_member_that_starts_alone_with_old_data_changes_no_collection(nodes, spare)
     stale.drain()
     same(Redis(first).pipeline(("HSET", "users", "bob", 1), ("WAIT", 1, 0)), [1, 1])
     together(Member.drain, [first, second])
-    await_warning(stale.start(), "no majority", stale.log_start)
+    await_warning(stale.start(), "no majority", stale.run_start)
     same((is_down(stale, "HSET", "users", "eve", 1), stale.ask("GET", "/ready").status), (True, 503))
     first.start(), second.start()
     together(Member.wait_ready, nodes)
@@ -429,9 +432,9 @@ def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
         wrong.start().ends_with("clock far from the other members")
         # Nobody answers at this start, so the node learns of its error later.
         together(lambda node: node.signal(signal.SIGSTOP), [one, two])
-        await_warning(wrong.start(), "no majority", wrong.log_start)
+        await_warning(wrong.start(), "no majority", wrong.run_start)
         together(lambda node: node.signal(signal.SIGCONT), [one, two])
-        await_warning(wrong, "clock far from the other members", wrong.log_start)
+        await_warning(wrong, "clock far from the other members", wrong.run_start)
         eventually(lambda: gauge(wrong, "clock_is_far") and wrong.ask("GET", "/ready").status == 503, "it stays ready")
         same(is_down(wrong, "SET", "ahead", 1), True)
         set_clock(0)

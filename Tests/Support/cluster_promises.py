@@ -5,8 +5,10 @@ import signal
 import socket
 from contextlib import closing
 
-from cluster_nodes import ADMIN, PATIENCE_S, Redis, Refusal, eventually, together
-from durable_node import Connection, Failure, request, until
+from cluster_nodes import ADMIN, PATIENCE_S, Redis, eventually, together
+from harness import Failure, until
+from harness.http1 import Connection, request
+from harness.resp import Refusal
 
 BRIEF, LONG = [], []
 

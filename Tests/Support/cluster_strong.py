@@ -7,9 +7,11 @@ import subprocess
 import time
 from contextlib import closing
 
-from cluster_nodes import ADMIN, PATIENCE_S, Redis, Refusal, eventually, together
+from cluster_nodes import ADMIN, PATIENCE_S, Redis, eventually, together
 from cluster_promises import BRIEF, LONG, log_in, refused, same
-from durable_node import Connection, Failure, request
+from harness import Failure
+from harness.http1 import Connection, request
+from harness.resp import Refusal
 from linearizable import NEVER, Operation, unexplained
 
 STRONG, EVENTUAL = ["X-Consistency: strong"], ["X-Consistency: eventual"]
