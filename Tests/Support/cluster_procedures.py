@@ -426,7 +426,8 @@ def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
         data.check([one, two, wrong])
         same(wrong.redis("EXISTS", "lock-10", "lock3600"), 2)
         one.redis("SET", "fresh", 1)
-        same(one.ask("GET", "/default/key/fresh").json["timestamp"] / 1000 - time.time() < 60, True)
+        fresh = one.expect(200, "GET", "/default/key/fresh", None, log_in(one, "admin", ADMIN)).json
+        same(fresh["timestamp"] / 1000 - time.time() < 60, True)
         wrong.drain()
         set_clock(3600)
         wrong.start().ends_with("clock far from the other members")
