@@ -390,7 +390,7 @@ def a_home_that_is_stuck_in_a_script_is_passed_over(nodes, spare):
     redis.post(("EVAL", "while redis.call('TIME')[1] + 0 < ARGV[1] + 0 do end", 1, "stuck", int(time.time()) + 22))
     time.sleep(1)
     same([node.redis("INCR", "free") for node in [other, third, other]], [1, 2, 3])
-    await_warning(other, "member passed over", since)
+    await_warning(other, "member falls behind", since)
     same((redis.reply(), redis("WAIT", 1, 1000)), (None, 0))
 
 
