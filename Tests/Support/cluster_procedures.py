@@ -240,7 +240,7 @@ def nodes_that_answer_only_over_tls_form_a_cluster(nodes, spare):
         admin = ask(one, "POST", "/auth/admin", {"secret": ADMIN}).json["token"]
         same(ask(one, "PUT", "/t/key/k", {"value": 1}, admin).status, 201)
         eventually(lambda: ask(two, "GET", "/t/key/k").status == 200, "the write does not arrive")
-        same(two.ask("GET", "/t/key/k").status >= 400, True)
+        two.expect(308, "GET", "/t/key/k")
 
 
 @BRIEF.append
