@@ -3,7 +3,7 @@
 import PackageDescription
 
 /// What every module of ours is compiled with. The arrows between modules are listed in
-/// docs/ARCHITECTURE.md; `Tests/TidyTests` reads the `import` lines and fails on another.
+/// docs/internals/ARCHITECTURE.md; `Tests/TidyTests` reads the `import` lines and fails on another.
 let strict: [SwiftSetting] = [
     .swiftLanguageMode(.v6),
     .strictMemorySafety(),
@@ -122,9 +122,10 @@ let package = Package(
         program(
             "function-counts", ["Wire", "Keyspace", "Journal", "Simulation"], testing,
             path: "Benchmarks/Functions", exclude: ["run", "thresholds"]),
-        program("journal-soak", ["Simulation"], testing, path: "Tests/JournalSoak"),
-        program("cluster-soak", ["Cluster", "Simulation"], testing, path: "Tests/ClusterSoak"),
-        program("crash-probe", ["CMachine", "Machine"], path: "Tests/CrashProbe"),
+        program("journal-soak", ["Simulation"], testing, path: "Tests/Support/JournalSoak"),
+        program(
+            "cluster-soak", ["Cluster", "Simulation"], testing, path: "Tests/Support/ClusterSoak"),
+        program("crash-probe", ["CMachine", "Machine"], path: "Tests/Support/CrashProbe"),
         program(
             "write-pages", ["Options", "Wire", "Reference"], testing,
             path: "Tests/Support/write-pages"),
@@ -133,13 +134,13 @@ let package = Package(
             "TestClient", ["Wire", "COpenSSL", "CNghttp2", "CZlib", "CZstd"],
             // Optimised in debug builds too: it hears every byte of the black-box tests.
             testing + [.unsafeFlags(["-O"], .when(configuration: .debug))],
-            links: openSSL + ["nghttp2", "z", "zstd"], path: "Tests/TestClient"),
+            links: openSSL + ["nghttp2", "z", "zstd"], path: "Tests/Support/TestClient"),
         .target(
             name: "TestBytes", dependencies: ["Wire"], path: "Tests/Support/TestBytes",
             swiftSettings: testing),
         .target(
             name: "FaultyServer", dependencies: ["Machine", "CMachine"],
-            path: "Tests/FaultyServer", swiftSettings: testing),
+            path: "Tests/Support/FaultyServer", swiftSettings: testing),
 
         tests("BenchTests", ["Bench", "FaultyServer", "TestClient"]),
         tests("MachineTests", ["Machine", "crash-probe"]),

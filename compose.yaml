@@ -1,4 +1,4 @@
-# Three nodes, on the ports 6660 to 6662 of this machine. See docs/cluster.md.
+# Three nodes, on the ports 6660 to 6662 of this machine. See docs/guides/cluster.md.
 #
 #   export CLUSTER_SECRET=$(openssl rand -hex 16) ADMIN_PASSWORD=$(openssl rand -hex 16)
 #   docker compose up

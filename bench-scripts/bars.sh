@@ -71,7 +71,7 @@ if wants idle; then
     temp=$(mktemp -d)
     starts=()
     for round in 1 2 3 4 5 6 7; do
-        port=$(Tests/Support/harness/ports.py)
+        port=$(Tests/System/harness/ports.py)
         starts+=("$(python3 - "$NEEDLETAIL" "$port" "$temp/$round" "$temp/idle" "$round" <<'PYTHON'
 import http.client, os, signal, subprocess, sys, time
 binary, port, folder, report, number = sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4], sys.argv[5]
@@ -113,7 +113,7 @@ if wants memory; then
     part memory "${NEEDLETAIL%/*}/keyspace-bench" memory
     part expiry "${NEEDLETAIL%/*}/keyspace-bench" expiry
     temp=$(mktemp -d)
-    port=$(Tests/Support/harness/ports.py)
+    port=$(Tests/System/harness/ports.py)
     "$NEEDLETAIL" "127.0.0.1:$port" --dir "$temp" --shards 1 2>/dev/null &
     pid=$!
     until curl -s -o /dev/null "http://127.0.0.1:$port/ready"; do sleep 0.1; done
@@ -131,7 +131,7 @@ fi
 
 if wants tails; then
     echo "== tails"
-    Tests/soak --binary "$NEEDLETAIL" 'one greedy pipeliner|Much at once' >"$out/tails.log" 2>&1 || true
+    Tests/System/soak --binary "$NEEDLETAIL" 'one greedy pipeliner|Much at once' >"$out/tails.log" 2>&1 || true
     for io in uring epoll; do
         # p99 with the greedy one over p99 without.
         bar "63 polite clients beside a greedy one, p99 over quiet, $io" "$(

@@ -74,7 +74,7 @@ answers() { bench "$@" --requests 1 --connections 1 --timeout 1s --quiet --json 
 
 if [[ ! $TARGET ]]; then
     [[ -x $NEEDLETAIL ]] || refuse "$NEEDLETAIL is missing: ./dev build"
-    port=$(Tests/Support/harness/ports.py)
+    port=$(Tests/System/harness/ports.py)
     TARGET=127.0.0.1:$port
     taskset -c "$SERVER_CPUS" "$NEEDLETAIL" "$TARGET" --dir "$temp/data" --shards "$SHARDS" --io "$IO" \
         >"$temp/log" 2>&1 &

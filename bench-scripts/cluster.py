@@ -33,10 +33,10 @@ from types import SimpleNamespace
 from urllib.request import urlopen
 
 top = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-sys.path.insert(0, os.path.join(top, "Tests/Support"))
-from cluster_nodes import ADMIN, Member, Redis, eventually  # noqa: E402
-from cluster_promises import log_in, same, settle  # noqa: E402
-from cluster_strong import Strong, await_majority, make_strong  # noqa: E402
+sys.path.insert(0, os.path.join(top, "Tests/System"))
+from cluster.nodes import ADMIN, Member, Redis, eventually  # noqa: E402
+from cluster.promises import log_in, same, settle  # noqa: E402
+from cluster.strong import Strong, await_majority, make_strong  # noqa: E402
 from harness.http1 import Connection, request  # noqa: E402
 from harness.ports import free_port  # noqa: E402
 

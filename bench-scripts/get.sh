@@ -5,7 +5,7 @@
 # size, the runs of all targets are interleaved, and every figure is the median over the rounds.
 # Ratios are taken within a round, so that a machine whose speed drifts does not decide them.
 # Server CPU stands beside throughput because wrk is often the one at its limit. needletail-bench
-# then runs the same beside wrk, where it is built; docs/bench.md says where the two differ.
+# then runs the same beside wrk, where it is built; docs/reference/bench.md says where the two differ.
 #
 #   bench-scripts/get.sh                       everything, about three minutes
 #   TARGETS="ceiling uring" ROUNDS=5 bench-scripts/get.sh
@@ -189,7 +189,7 @@ start_nginx_of_size() {
     start_nginx "$body"
 }
 
-read -r port[ceiling] port[uring] port[epoll] port[nginx] < <(Tests/Support/harness/ports.py 4)
+read -r port[ceiling] port[uring] port[epoll] port[nginx] < <(Tests/System/harness/ports.py 4)
 for io in uring epoll; do
     takes_part $io || continue
     mkdir "$temp/$io"

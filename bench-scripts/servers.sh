@@ -81,7 +81,7 @@ stop() {
 }
 
 free_ports() {
-    Tests/Support/harness/ports.py "$1"
+    Tests/System/harness/ports.py "$1"
 }
 
 # keep_memory: a virtual machine may hand free memory back to its host (a balloon that reports free pages),

@@ -10,14 +10,14 @@
 #
 #   bench-scripts/versus.sh
 #   WORK="get resp" ROUNDS=5 bench-scripts/versus.sh
-#   bench-scripts/graph bench-results/….json >docs/versus.svg
+#   bench-scripts/graph Benchmarks/results/….json >docs/versus.svg
 #
 #   WORK          of: get resp durable memory restart push                         (all)
 #   ROUNDS        of each run                                                      (3)
 #   SECONDS_EACH  of one run; push takes three times that                          (5)
 #   RECORDS, SIZE of memory and restart: records, and bytes of a value             (100000, 348)
 #   LISTENERS     of push                                                          (5000)
-#   OUT           the result            (bench-results/<date>-<cpu>.json)
+#   OUT           the result            (Benchmarks/results/<date>-<cpu>.json)
 #   IO            needletail's driver                                              (auto)
 #   REALTIME=1, SERVER_CPUS, CLIENT_CPUS, NEEDLETAIL, BENCH                        as in get.sh
 set -euo pipefail

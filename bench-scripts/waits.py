@@ -17,7 +17,7 @@ little.
 """
 import multiprocessing, os, socket, statistics, sys, tempfile, time, types
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/Support"))
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
 from harness.node import Node  # noqa: E402
 from harness.resp import Redis, encoded  # noqa: E402
 

@@ -20,7 +20,7 @@ static const unsigned char needletail_js[] = {
 #embed "../../clients/javascript/needletail.js"
 };
 static const unsigned char openapi_json[] = {
-#embed "../../docs/openapi.json"
+#embed "../../docs/reference/openapi.json"
 };
 static const unsigned char needletail_d_ts[] = {
 #embed "../../clients/javascript/needletail.d.ts"
@@ -53,130 +53,130 @@ static const unsigned char readme_md[] = {
 #embed "../../docs/README.md"
 };
 static const unsigned char live_dashboard_md[] = {
-#embed "../../docs/live-dashboard.md"
+#embed "../../docs/guides/live-dashboard.md"
 };
 static const unsigned char leaderboard_md[] = {
-#embed "../../docs/leaderboard.md"
+#embed "../../docs/guides/leaderboard.md"
 };
 static const unsigned char private_push_md[] = {
-#embed "../../docs/private-push.md"
+#embed "../../docs/guides/private-push.md"
 };
 static const unsigned char your_own_tokens_md[] = {
-#embed "../../docs/your-own-tokens.md"
+#embed "../../docs/guides/your-own-tokens.md"
 };
 static const unsigned char chat_md[] = {
-#embed "../../docs/chat.md"
+#embed "../../docs/guides/chat.md"
 };
 static const unsigned char presence_md[] = {
-#embed "../../docs/presence.md"
+#embed "../../docs/guides/presence.md"
 };
 static const unsigned char replace_polling_md[] = {
-#embed "../../docs/replace-polling.md"
+#embed "../../docs/guides/replace-polling.md"
 };
 static const unsigned char cache_md[] = {
-#embed "../../docs/cache.md"
+#embed "../../docs/guides/cache.md"
 };
 static const unsigned char scripts_md[] = {
-#embed "../../docs/scripts.md"
+#embed "../../docs/guides/scripts.md"
 };
 static const unsigned char sessions_md[] = {
-#embed "../../docs/sessions.md"
+#embed "../../docs/guides/sessions.md"
 };
 static const unsigned char install_md[] = {
-#embed "../../docs/install.md"
+#embed "../../docs/guides/install.md"
 };
 static const unsigned char tls_md[] = {
-#embed "../../docs/tls.md"
+#embed "../../docs/guides/tls.md"
 };
 static const unsigned char proxy_md[] = {
-#embed "../../docs/proxy.md"
+#embed "../../docs/guides/proxy.md"
 };
 static const unsigned char moving_over_md[] = {
-#embed "../../docs/moving-over.md"
+#embed "../../docs/guides/moving-over.md"
 };
 static const unsigned char upgrade_md[] = {
-#embed "../../docs/upgrade.md"
+#embed "../../docs/guides/upgrade.md"
 };
 static const unsigned char troubleshooting_md[] = {
-#embed "../../docs/troubleshooting.md"
+#embed "../../docs/guides/troubleshooting.md"
 };
 static const unsigned char capacity_md[] = {
-#embed "../../docs/capacity.md"
+#embed "../../docs/guides/capacity.md"
 };
 static const unsigned char operations_md[] = {
-#embed "../../docs/operations.md"
+#embed "../../docs/reference/operations.md"
 };
 static const unsigned char durability_md[] = {
-#embed "../../docs/durability.md"
+#embed "../../docs/reference/durability.md"
 };
 static const unsigned char http_md[] = {
-#embed "../../docs/http.md"
+#embed "../../docs/reference/http.md"
 };
 static const unsigned char live_updates_md[] = {
-#embed "../../docs/live-updates.md"
+#embed "../../docs/reference/live-updates.md"
 };
 static const unsigned char websocket_md[] = {
-#embed "../../docs/websocket.md"
+#embed "../../docs/reference/websocket.md"
 };
 static const unsigned char clients_md[] = {
-#embed "../../docs/clients.md"
+#embed "../../docs/reference/clients.md"
 };
 static const unsigned char postgresql_md[] = {
-#embed "../../docs/postgresql.md"
+#embed "../../docs/guides/postgresql.md"
 };
 static const unsigned char service_md[] = {
-#embed "../../docs/service.md"
+#embed "../../docs/guides/service.md"
 };
 static const unsigned char cluster_md[] = {
-#embed "../../docs/cluster.md"
+#embed "../../docs/guides/cluster.md"
 };
 static const unsigned char cluster_guarantees_md[] = {
-#embed "../../docs/cluster-guarantees.md"
+#embed "../../docs/reference/cluster-guarantees.md"
 };
 static const unsigned char access_md[] = {
-#embed "../../docs/access.md"
+#embed "../../docs/reference/access.md"
 };
 static const unsigned char commands_md[] = {
-#embed "../../docs/commands.md"
+#embed "../../docs/reference/commands.md"
 };
 static const unsigned char differences_from_redis_md[] = {
-#embed "../../docs/differences-from-redis.md"
+#embed "../../docs/reference/differences-from-redis.md"
 };
 static const unsigned char cli_md[] = {
-#embed "../../docs/cli.md"
+#embed "../../docs/reference/cli.md"
 };
 static const unsigned char options_md[] = {
-#embed "../../docs/options.md"
+#embed "../../docs/reference/options.md"
 };
 static const unsigned char architecture_md[] = {
-#embed "../../docs/ARCHITECTURE.md"
+#embed "../../docs/internals/ARCHITECTURE.md"
 };
 static const unsigned char where_is_what_md[] = {
-#embed "../../docs/where-is-what.md"
+#embed "../../docs/internals/where-is-what.md"
 };
 static const unsigned char compiler_workarounds_md[] = {
-#embed "../../docs/compiler-workarounds.md"
+#embed "../../docs/internals/compiler-workarounds.md"
 };
 static const unsigned char glossary_md[] = {
-#embed "../../docs/GLOSSARY.md"
+#embed "../../docs/internals/GLOSSARY.md"
 };
 static const unsigned char transactions_md[] = {
-#embed "../../docs/transactions.md"
+#embed "../../docs/reference/transactions.md"
 };
 static const unsigned char formats_md[] = {
-#embed "../../docs/formats.md"
+#embed "../../docs/internals/formats.md"
 };
 static const unsigned char performance_md[] = {
-#embed "../../docs/performance.md"
+#embed "../../docs/reference/performance.md"
 };
 static const unsigned char dependencies_md[] = {
-#embed "../../docs/dependencies.md"
+#embed "../../docs/internals/dependencies.md"
 };
 static const unsigned char vps_md[] = {
-#embed "../../docs/vps.md"
+#embed "../../docs/guides/vps.md"
 };
 static const unsigned char bench_md[] = {
-#embed "../../docs/bench.md"
+#embed "../../docs/reference/bench.md"
 };
 
 #define HTML "text/html; charset=utf-8"

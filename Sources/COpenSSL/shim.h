@@ -6,7 +6,7 @@
 #include <sys/select.h>
 
 // SHA256_Init, _Update and _Final count as deprecated since 3.0; why they are used all the same
-// is in docs/decisions/0005-openssl-for-identity.md.
+// is in docs/internals/decisions/0005-openssl-for-identity.md.
 #define OPENSSL_SUPPRESS_DEPRECATED
 
 #include <openssl/bio.h>

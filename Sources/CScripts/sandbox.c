@@ -1,5 +1,5 @@
 // What a script sees of Lua: the allowed globals, readonly, and guards around the functions of the library
-// that a hostile script could misuse. See docs/decisions/0020.
+// that a hostile script could misuse. See docs/internals/decisions/0020.
 
 #define _GNU_SOURCE
 #include "state.h"

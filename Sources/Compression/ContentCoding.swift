@@ -16,7 +16,7 @@ public enum ContentCoding: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     /// Chooses the coding for this `Accept-Encoding`. Unknown or malformed entries are ignored.
     ///
     /// zstd only if the client prefers it to gzip: a reply in pieces is several frames, and some
-    /// clients that offer both read only the first (docs/decisions/0023).
+    /// clients that offer both read only the first (docs/internals/decisions/0023).
     public static func preferred(by field: UnsafeRawBufferPointer) -> ContentCoding {
         var weights = Weights()
         var at = 0

@@ -5,7 +5,7 @@ public import Wire
 
 /// One message of a client on `/ws`: `{"id":1,"op":"put","table":"t","key":"k","value":V}`.
 ///
-/// docs/websocket.md lists the members of each operation. Any other member is refused, because a
+/// docs/reference/websocket.md lists the members of each operation. Any other member is refused, because a
 /// misspelt condition must not let a write pass. A member that appears twice is refused as well.
 /// Everything points into the message, or into the scratch memory for decoded text.
 @safe public struct SocketRequest {

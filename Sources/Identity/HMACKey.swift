@@ -5,7 +5,7 @@ internal import COpenSSL
 ///
 /// We implement HMAC on top of OpenSSL's hash. OpenSSL's own HMAC uses its providers, which cost
 /// 1.7 MB even on an idle node, and several allocations per MAC
-/// (docs/decisions/0005-openssl-for-identity.md).
+/// (docs/internals/decisions/0005-openssl-for-identity.md).
 @safe struct HMACKey: ~Copyable {
     private static let blockBytes = 64
 

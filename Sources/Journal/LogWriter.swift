@@ -22,7 +22,7 @@ public import Keyspace
 /// after an unusually large one.
 ///
 /// Getters are `mutating`, so that the writer is passed by address: see
-/// docs/compiler-workarounds.md.
+/// docs/internals/compiler-workarounds.md.
 @safe
 public struct LogWriter: ~Copyable {
     public enum State: UInt8, Sendable {

@@ -26,7 +26,7 @@ public struct Key {
     public var hash: UInt64
     public var bytes: UnsafeRawBufferPointer
 
-    /// A key has 1 to 1024 bytes (docs/differences-from-redis.md).
+    /// A key has 1 to 1024 bytes (docs/reference/differences-from-redis.md).
     public static let bytesMax = 1024
 
     @inlinable @inline(__always)

@@ -218,7 +218,7 @@ public struct Keyspace: ~Copyable {
     /// Returns the key's record, if it exists and has not expired.
     ///
     /// Here and below, read-only methods on the request path are `mutating`, because a non-mutating
-    /// call copies the whole keyspace (docs/compiler-workarounds.md).
+    /// call copies the whole keyspace (docs/internals/compiler-workarounds.md).
     public mutating func get(_ key: Key, at now: Int64) -> Record? {
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
         guard ref != 0 else { return nil }

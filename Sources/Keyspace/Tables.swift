@@ -51,7 +51,7 @@ public struct TableInfo: Sendable {
 public struct Tables: ~Copyable {
     /// A table number has 20 bits. Each table costs a few dozen bytes per shard.
     public static let tablesMax = 1 << 20
-    /// The longest name of a table (docs/http.md).
+    /// The longest name of a table (docs/reference/http.md).
     public static let nameBytesMax = 128
 
     /// In a shard's copy: the last change that the copy has applied.

@@ -3,7 +3,7 @@ import CMachine
 import Glibc
 
 /// The io_uring driver: multishot accept and receive into provided buffers, one system call per
-/// turn. See `Driver` for the rules, and docs/decisions/0001 for why an epoll driver exists too.
+/// turn. See `Driver` for the rules, and docs/internals/decisions/0001 for why an epoll driver exists too.
 @safe public struct UringDriver: ~Copyable {
     /// Requests queued before a submission is forced in the middle of a turn.
     private static let submissionsMax: UInt32 = 1024

@@ -1,13 +1,13 @@
 /// One setting, with its syntax, default and documentation.
 ///
-/// Flags, environment variables, `--help` and docs/options.md all come from these rows, so they
+/// Flags, environment variables, `--help` and docs/reference/options.md all come from these rows, so they
 /// cannot disagree. The table also lists promised options that this version does not implement.
 /// Setting one is an error, because a silently ignored setting is worse than a missing one.
 public struct Option: Sendable {
     /// How the option is given. Secrets have no flag: argument lists are public on a machine.
     public enum Way: Sendable, Equatable { case flag, position, environment }
 
-    /// Where `--help-all` and docs/options.md show it.
+    /// Where `--help-all` and docs/reference/options.md show it.
     public enum Section: String, Sendable, CaseIterable {
         case node = "The node"
         case cluster = "The cluster"
@@ -73,7 +73,7 @@ public struct Option: Sendable {
 public struct Meaning: Sendable {
     /// The placeholder in usage lines: `N`, `BYTES`. Empty where the flag takes no value.
     public let form: String
-    /// Completes the sentence "x is not …", and is the range shown in docs/options.md.
+    /// Completes the sentence "x is not …", and is the range shown in docs/reference/options.md.
     public let expects: String
     /// A secret's text is never printed, not even in an error message.
     public let isSecret: Bool

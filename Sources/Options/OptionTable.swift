@@ -154,7 +154,7 @@ extension Option {
             ) { $0.engine = $1 },
             default: .automatic("nats-server beside the executable, in --dir or in PATH"),
             doc: "The cluster's engine. A node that is alone has none. Addresses, with commas "
-                + "between them, name servers that you run: docs/cluster.md."),
+                + "between them, name servers that you run: docs/guides/cluster.md."),
         Option(
             "engine-port", .cluster, .whole(1...65535) { $0.enginePort = $1 },
             default: .automatic("the node's port + 10000"),
@@ -219,7 +219,8 @@ extension Option {
                 + sharedNote),
         Option(
             "table-read", .access, .choice { $0.tableRead = $1 }, default: .value("public"),
-            doc: "Who may read tables that have no read rule of their own: docs/access.md."
+            doc:
+                "Who may read tables that have no read rule of their own: docs/reference/access.md."
                 + sharedNote),
         Option(
             "table-write", .access, .choice { $0.tableWrite = $1 }, default: .value("owner"),
@@ -341,7 +342,7 @@ extension Option {
             "DATABASE_URL", .secret, .databaseURL { $0.databaseURL = $1 },
             default: .automatic("accounts are kept in --dir"), way: .environment,
             doc: "The PostgreSQL database that keeps accounts, API keys and usage: "
-                + "docs/postgresql.md."),
+                + "docs/guides/postgresql.md."),
         Option(
             "TLS_P12_PASSWORD", .secret, .secret(1...1024) { $0.tlsPKCS12Password = $1 },
             default: .automatic("no password"), way: .environment,

@@ -1,10 +1,10 @@
-/// Generates the text of `--help`, `--help-all`, `--version` and docs/options.md.
+/// Generates the text of `--help`, `--help-all`, `--version` and docs/reference/options.md.
 public enum OptionsText {
     /// Bumped by the commit that releases it; CHANGELOG.md has the same heading.
     public static let number = "0.1.0-dev"
     public static let version = "needletail \(number)\n"
 
-    /// The sections of `--help-all`, in order. The others appear only in docs/options.md.
+    /// The sections of `--help-all`, in order. The others appear only in docs/reference/options.md.
     private static let helpSections: [Option.Section] = [
         .node, .cluster, .tls, .access, .http, .log, .secret, .expert,
     ]
@@ -72,7 +72,7 @@ public enum OptionsText {
         return text
     }()
 
-    /// The whole of docs/options.md.
+    /// The whole of docs/reference/options.md.
     public static let markdown: String = {
         var text = """
             # Options

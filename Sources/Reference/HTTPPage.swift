@@ -1,4 +1,4 @@
-/// docs/http.md: the reference for people.
+/// docs/reference/http.md: the reference for people.
 public enum HTTPPage {
     public static let markdown: String = {
         var text = """
@@ -8,7 +8,7 @@ public enum HTTPPage {
             (OpenAPI 3.1).
 
             This page is made from the table in Sources/Reference by `./dev docs`; a test fails where the two
-            differ, and `Tests/documentation/run` runs every sample.
+            differ, and `Tests/System/documentation/run` runs every sample.
 
             The samples need a token, and those for the admin need a node that was started with `ADMIN_PASSWORD`:
 

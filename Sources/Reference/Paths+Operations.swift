@@ -60,7 +60,7 @@ extension Paths {
             Operation(
                 method: "POST", name: "joinCluster", title: "Join this node's cluster",
                 text:
-                    "Nodes ask each other: see [cluster](cluster.md). The body is sealed with a key made from `CLUSTER_SECRET`.",
+                    "Nodes ask each other: see [cluster](../guides/cluster.md). The body is sealed with a key made from `CLUSTER_SECRET`.",
                 access: .anyone,
                 body: Body(
                     text: "Bytes as hexadecimal digits.",

@@ -254,7 +254,8 @@ extension Paths {
         operations: [
             Operation(
                 method: "GET", name: "getHome", title: "Open the landing page",
-                text: "For people, with a browser. [The documentation](README.md) is at `/docs`.",
+                text:
+                    "For people, with a browser. [The documentation](../README.md) is at `/docs`.",
                 access: .anyone,
                 replies: [
                     Reply(

@@ -1,7 +1,7 @@
 extension Reply {
     fileprivate static let tooOften = error(
         429,
-        "More requests than [`--rate`](service.md#limits) allows. `Retry-After` says when to come back."
+        "More requests than [`--rate`](../guides/service.md#limits) allows. `Retry-After` says when to come back."
     )
     fileprivate static let noKey = error(401, "No API key or token, or one that has expired.")
     fileprivate static let noScope = error(403, "The API key's scopes or topics leave this out.")
@@ -104,7 +104,7 @@ extension Paths {
                 replies: [
                     .tokens, .badRequest,
                     .error(401, "It was used before, has expired, or its login has ended."),
-                    .error(409, "The user has [too many logins](service.md#limits)."),
+                    .error(409, "The user has [too many logins](../guides/service.md#limits)."),
                     .notJSON,
                 ],
                 sample: Sample(
@@ -239,7 +239,7 @@ extension Paths {
             Operation(
                 method: "PUT", name: "putBytes", title: "Store bytes",
                 text: """
-                    Any bytes, in a space that only you see: [a key-value service](service.md). Behind `/v1/kv/` a \
+                    Any bytes, in a space that only you see: [a key-value service](../guides/service.md). Behind `/v1/kv/` a \
                     slash is a part of the key.
                     """,
                 access: .signedIn,

@@ -134,7 +134,7 @@ extension Store {
         }
         return switch rules.read {
         case .granted:
-            "This table opens to tokens whose read list names the key: see docs/access.md"
+            "This table opens to tokens whose read list names the key: see docs/reference/access.md"
         case .admin: "Only the admin may read this table"
         case .open, .authenticated, .owner:
             "Another user owns this record, and only owners may read this table"
@@ -147,7 +147,7 @@ extension Store {
             return "The token's write list does not name this key"
         }
         return rules.write == .granted
-            ? "This table takes writes from tokens whose write list names the key: see docs/access.md"
+            ? "This table takes writes from tokens whose write list names the key: see docs/reference/access.md"
             : "Only the admin may write to this table"
     }
 }

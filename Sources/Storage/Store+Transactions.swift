@@ -16,7 +16,7 @@ public struct LogMark: BitwiseCopyable {
 }
 
 /// Makes a transaction all or nothing after a crash: its records carry its id, and count only if
-/// its end record is in the log, too. See docs/transactions.md.
+/// its end record is in the log, too. See docs/reference/transactions.md.
 extension Store {
     /// The id of a new transaction, unique in this run of the node.
     public mutating func nextTransaction() -> UInt64 {

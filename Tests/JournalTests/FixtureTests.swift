@@ -5,16 +5,16 @@ import Simulation
 import Testing
 
 /// Directories as released versions left them, read by every later one. They are in
-/// `Tests/Fixtures`, and are never written again: a new format gets a new directory.
+/// `Tests/Support/Fixtures`, and are never written again: a new format gets a new directory.
 @Suite("Directories of earlier versions") struct FixtureTests {
     /// Everything the first form of format 1 can say: all parts of records, tombstones, an eviction,
     /// a transaction over two shards told by heads of parts, a snapshot, a second run with another
     /// number of shards.
-    private static let first = "Tests/Fixtures/journal-1"
+    private static let first = "Tests/Support/Fixtures/journal-1"
     /// What came later: changes of lists, records of transactions and their ends.
-    private static let second = "Tests/Fixtures/journal-1-lists"
+    private static let second = "Tests/Support/Fixtures/journal-1-lists"
     /// Version 2 of logs: files that say how long they were made, and changes of parts of bytes.
-    private static let third = "Tests/Fixtures/journal-2"
+    private static let third = "Tests/Support/Fixtures/journal-2"
 
     static let samples: [Sample] = numbered(
         LogTests.kinds.filter { $0.value.utf8.count < 4096 }

@@ -65,7 +65,7 @@ import Testing
 
     /// Made by valkey-server 9.1.2: it was refused as no RDB file.
     @Test func `a dump of Valkey 9 is read`() throws {
-        let file = try #require(fopen("Tests/Fixtures/valkey-9.rdb", "r"))
+        let file = try #require(fopen("Tests/Support/Fixtures/valkey-9.rdb", "r"))
         defer { fclose(file) }
         var bytes = [UInt8](repeating: 0, count: 1000)
         bytes.removeLast(bytes.count - fread(&bytes, 1, bytes.count, file))

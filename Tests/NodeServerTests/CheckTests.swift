@@ -50,7 +50,7 @@ import Testing
         expect(201, try alice.put("/t/key/k", "1"))
         node.signal(SIGTERM)
         #expect(node.waitForExit() == .code(0))
-        let lines = try #require(documentation("durability.md")).split(separator: "\n")
+        let lines = try #require(documentation("reference/durability.md")).split(separator: "\n")
         let line = try #require(lines.first { $0.hasPrefix("cp -a /var/lib/needletail") })
         let command = line.replacing("/var/lib", with: home.path)
         #expect(system("to=\(home.path)/copy; \(command)") == 0)

@@ -50,7 +50,7 @@ import Testing
         #expect(open.types["needletail_build"] == "info")
         #expect(open.samples.count == metrics.samples.count)
 
-        let page = try #require(documentation("operations.md"))
+        let page = try #require(documentation("reference/operations.md"))
         // As promtool has it: units are whole words, and base units.
         let shortened: Set<Substring> = [
             "ms", "us", "ns", "s", "sec", "kb", "mb", "gb", "b", "mib",
@@ -58,7 +58,8 @@ import Testing
         for (family, type) in metrics.types {
             #expect(shortened.isDisjoint(with: family.split(separator: "_")), "\(family)")
             #expect(family.hasSuffix("_total") == (type == "counter"), "\(family)")
-            #expect(page.contains("`\(family)`"), "\(family) is not in docs/operations.md")
+            #expect(
+                page.contains("`\(family)`"), "\(family) is not in docs/reference/operations.md")
         }
     }
 

@@ -4,7 +4,7 @@ import Testing
 import Wire
 
 /// Hashes, sets and sorted sets as Redis clients use them, and as a browser sees them. What each command
-/// replies is compared with redis-server in Tests/differential.
+/// replies is compared with redis-server in Tests/System/differential.
 @Suite("Hashes, sets and sorted sets over RESP and HTTP") struct CollectionTests {
     @Test(arguments: [1, 4])
     func `a reply is refused before it takes more memory than clients have`(_ shards: Int) throws {

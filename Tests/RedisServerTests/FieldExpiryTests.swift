@@ -3,7 +3,7 @@ import TestClient
 import Testing
 import Wire
 
-/// HEXPIRE and its like over time. Tests/differential compares their replies with those of Redis 7.4.
+/// HEXPIRE and its like over time. Tests/System/differential compares their replies with those of Redis 7.4.
 @Suite("Fields of a hash with a time to live") struct FieldExpiryTests {
     private static let far = "4000000000000"
 

@@ -64,7 +64,7 @@ import Wire
     @Test func `a dump that came in only in part is kept when SAVE writes a new one`() throws {
         let home = try Server.temporaryDirectory()
         defer { Server.removeTree(home) }
-        let whole = try #require(fileBytes("Tests/Fixtures/valkey-9.rdb"))
+        let whole = try #require(fileBytes("Tests/Support/Fixtures/valkey-9.rdb"))
         // One more string before the end, and no checksum.
         let ending: [UInt8] = [0, 0, 1, 0x78, 0xFF, 0, 0, 0, 0, 0, 0, 0, 0]
         let original = Array(whole.dropLast(9)) + ending

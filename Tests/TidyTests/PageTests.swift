@@ -12,10 +12,14 @@ import Testing
 
     @Test func `every page of docs is in the binary`() {
         let embedded = Tree.text("Sources/CConsole/CConsole.c")
-        for name in Tree.names(in: "docs") where name.hasSuffix(".md") {
+        for path in Tree.files(below: "docs", endingIn: [".md"])
+        where !Tree.has(path, "/decisions/") {
+            // The binary serves each page by its name alone, without its folder.
+            let name = path.split(separator: "/").last ?? ""
             #expect(
-                embedded.contains("\"/assets/docs/\(name)\""),
-                "give docs/\(name) an array and a row in Sources/CConsole/CConsole.c")
+                embedded.contains("\"../../\(path)\"")
+                    && embedded.contains("\"/assets/docs/\(name)\""),
+                "give \(path) an array and a row in Sources/CConsole/CConsole.c")
         }
     }
 }

@@ -45,7 +45,7 @@ import Testing
     }
 
     @Test func `decisions are numbered from 1 without a gap`() {
-        let pages = Tree.names(in: "docs/decisions").filter { $0.hasSuffix(".md") }
+        let pages = Tree.names(in: "docs/internals/decisions").filter { $0.hasSuffix(".md") }
         #expect(!pages.isEmpty)
         for (index, name) in pages.enumerated() {
             let number = String(index + 1)
@@ -56,8 +56,8 @@ import Testing
 
     /// A decision is worth keeping for what it refused and for what would reopen it.
     @Test func `a decision says what was chosen, what was refused and what would change it`() {
-        for name in Tree.names(in: "docs/decisions") where name.hasSuffix(".md") {
-            let text = Tree.text("docs/decisions/\(name)").lowercased()
+        for name in Tree.names(in: "docs/internals/decisions") where name.hasSuffix(".md") {
+            let text = Tree.text("docs/internals/decisions/\(name)").lowercased()
             for part in ["chosen", "refused", "change our mind"] {
                 #expect(text.contains(part), "\(name) says nothing under \"\(part)\"")
             }

@@ -7,7 +7,7 @@
 #include <string.h>
 
 /// Has the processor fetch the cache line at this address into its second cache, without waiting for
-/// it (docs/decisions/0011 says why not into the first). Any address will do: one that can't be read
+/// it (docs/internals/decisions/0011 says why not into the first). Any address will do: one that can't be read
 /// is passed over.
 static inline void nt_prefetch(const void *address) { __builtin_prefetch(address, 0, 2); }
 

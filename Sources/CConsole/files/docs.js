@@ -8,9 +8,9 @@ const name = location.pathname.split('/')[2] || 'README'
 
 const fetchPage = async (name) => (await fetch(`/assets/docs/${name}.md`)).text()
 
-// A link to another page of the folder stays in the binary; one to the repository's other files has no page here.
+// Pages are served by name, without their folder. A link to another file of the repository has no page here.
 function link(target) {
-  const [, page, place = ''] = target.match(/^([\w-]+)\.md(#.*)?$/) || []
+  const [, page, place = ''] = target.match(/^(?:(?:\.\.\/)?(?:guides|reference|internals)\/|\.\.\/(?=README))?([\w-]+)\.md(#.*)?$/) || []
   if (page) return page === 'README' ? `/docs${place}` : `/docs/${page}${place}`
   return /^(https?:|#|\/)/.test(target) ? target : null
 }

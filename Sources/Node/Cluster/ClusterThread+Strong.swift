@@ -39,7 +39,7 @@ struct StrongLog {
 }
 
 /// Strong writes: the shards draft them, the engine's log orders them, and every node merges them
-/// from there. See docs/decisions/0029.
+/// from there. See docs/internals/decisions/0029.
 extension ClusterThread {
     /// An idle log gets an empty proposal this often. The proposal allows tombstones to be dropped,
     /// and shows a member whether it has missed the last message.

@@ -24,7 +24,7 @@ struct Transfer {
 
 /// Sends long records whole, a few in each turn. A member ignores a splice (a partial update) if it
 /// lacks the previous version. So spliced records are also sent whole, unless all members confirm
-/// that they have them. See docs/decisions/0030.
+/// that they have them. See docs/internals/decisions/0030.
 extension Shard {
     /// Up to this size, records are sent without asking first. Asking costs each member a sync.
     private static var unaskedBytesMax: Int { 64 << 10 }

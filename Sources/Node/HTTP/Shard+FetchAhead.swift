@@ -6,7 +6,7 @@ import Storage
 import Wire
 
 /// Prefetches records into the processor's cache before their requests are parsed; see
-/// docs/decisions/0011.
+/// docs/internals/decisions/0011.
 extension Shard {
     /// How many keys of one turn, or of one RESP pipeline, are prefetched. The others are fetched
     /// when they are needed.

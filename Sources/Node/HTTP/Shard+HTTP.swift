@@ -79,7 +79,7 @@ extension Shard {
     /// list or a stream is produced while the client reads it, so it can't be kept as a finished
     /// reply.
     ///
-    /// Mutating so that the shard is passed by address: see docs/compiler-workarounds.md.
+    /// Mutating so that the shard is passed by address: see docs/internals/compiler-workarounds.md.
     private mutating func mustWait(_ line: Line, _ bytes: UnsafeRawBufferPointer) -> Bool {
         let defersReplies = line.flags.contains(.defersReplies)
         guard defersReplies || isLoading else { return false }

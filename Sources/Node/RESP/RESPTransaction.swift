@@ -6,7 +6,7 @@ import RedisCommands
 import Wire
 
 /// A transaction over several shards, as its coordinator sees it: MULTI/EXEC, or one command with
-/// many keys. See docs/transactions.md.
+/// many keys. See docs/reference/transactions.md.
 @safe struct RESPTransaction: ~Copyable {
     enum Kind {
         /// One command.

@@ -7,7 +7,7 @@ import Storage
 import Wire
 
 /// The coordinator's side of transactions over several shards: lock the keys, check the watched
-/// ones, execute the commands, release the locks. See docs/transactions.md.
+/// ones, execute the commands, release the locks. See docs/reference/transactions.md.
 extension Shard {
     /// How many keys are collected between two readings of the clock.
     private static var claimStep: Int { 4096 }

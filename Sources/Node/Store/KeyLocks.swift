@@ -6,7 +6,7 @@ import Storage
 import Wire
 
 /// The locked keys of this shard, and the requests that wait for them. Locks are taken by
-/// transactions, and by commands that run over several turns. See docs/transactions.md.
+/// transactions, and by commands that run over several turns. See docs/reference/transactions.md.
 @safe struct KeyLocks: ~Copyable {
     /// The scope of a lock or of a request: some keys, or the whole shard.
     struct Claim {

@@ -8,7 +8,7 @@ import Synchronization
 ///
 /// It knows nothing of what the bytes mean. The shard serves the protocols.
 @safe struct Transport: ~Copyable {
-    /// An atomic cannot move, so `Shard` is passed by address. See docs/compiler-workarounds.md.
+    /// An atomic cannot move, so `Shard` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
     let driver: Driver
     let connections: UnsafeMutablePointer<Connection>

@@ -4,7 +4,7 @@ import Wire
 ///
 /// Such a script locks only its keys. Any other script locks everything: after a write it might
 /// need a key that another client has locked, and could then neither wait nor roll back. A text
-/// that cannot be analysed counts as undeclared. It still runs, but alone. See docs/decisions/0020.
+/// that cannot be analysed counts as undeclared. It still runs, but alone. See docs/internals/decisions/0020.
 struct ScriptKeys {
     private enum Token: Equatable {
         case name(String)

@@ -2,7 +2,7 @@
 ///
 /// Some affect the replies of OBJECT ENCODING, SLOWLOG and LATENCY, or limit the writes of Redis
 /// clients. The others tune features that do not exist here. Setup scripts send them, so they are
-/// accepted and shown, but do nothing; docs/differences-from-redis.md says which.
+/// accepted and shown, but do nothing; docs/reference/differences-from-redis.md says which.
 public struct Tunables: Sendable {
     public enum Kind: Sendable {
         case number(ClosedRange<Int64>)

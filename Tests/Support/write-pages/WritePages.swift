@@ -6,8 +6,10 @@ import Wire
 /// Writes the pages that are made from tables in the code. `./dev docs` runs it at the top of the tree.
 @main struct WritePages {
     static let pages = [
-        ("docs/options.md", OptionsText.markdown), ("docs/commands.md", CommandsPage.markdown),
-        ("docs/http.md", HTTPPage.markdown), ("docs/openapi.json", OpenAPI.document),
+        ("docs/reference/options.md", OptionsText.markdown),
+        ("docs/reference/commands.md", CommandsPage.markdown),
+        ("docs/reference/http.md", HTTPPage.markdown),
+        ("docs/reference/openapi.json", OpenAPI.document),
     ]
 
     static func main() throws {

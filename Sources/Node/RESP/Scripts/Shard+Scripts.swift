@@ -7,7 +7,7 @@ import Synchronization
 import Wire
 
 /// EVAL, FCALL and their variants. A script runs its commands inside one transaction. It holds its
-/// locks until it ends, and its changes are logged and published together. See docs/scripts.md.
+/// locks until it ends, and its changes are logged and published together. See docs/guides/scripts.md.
 extension Shard {
     static var noScript: StaticString { "NOSCRIPT No matching script. Please use EVAL." }
     static var busyScript: StaticString {

@@ -1,4 +1,4 @@
-/// The commands, a row each, in the order of docs/commands.md.
+/// The commands, a row each, in the order of docs/reference/commands.md.
 public enum CommandTable {
     public static let rows: [CommandRow] =
         strings + bits + hyperLogLogs + keys + sorting + lists + moreLists + hashes + sets

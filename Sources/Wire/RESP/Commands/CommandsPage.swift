@@ -1,4 +1,4 @@
-/// docs/commands.md, made from the command table.
+/// docs/reference/commands.md, made from the command table.
 public enum CommandsPage {
     public static let markdown: String = {
         var text = """

@@ -194,7 +194,7 @@ public enum CommandGroup: String, CaseIterable, Sendable {
 }
 
 /// The single description of a command. Parsing, COMMAND and its subcommands, the command line's
-/// hints and help, and docs/commands.md all use it.
+/// hints and help, and docs/reference/commands.md all use it.
 public struct CommandRow: Sendable {
     /// nil for a subcommand.
     public let command: RESPCommand?

@@ -1,0 +1,1 @@
+"""The clients that `attack`, `siege` and `power-cuts` send against a node."""

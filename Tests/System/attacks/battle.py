@@ -1,0 +1,348 @@
+"""One node with small limits, those who attack it, and one honest user whose records have to survive.
+
+A battle is a list of steps, a step some talks that happen at once, and a talk often some commands. Each is made from
+the seed and its place alone. So any part can be left out and the rest stays what it was: that is how a failure is
+brought down to the few commands it takes.
+"""
+import itertools
+import random
+import shutil
+import ssl
+import subprocess
+import time
+
+from attacks import http2_talk, http_talk, redis_talk, socket_talk
+from attacks.peer import Peer, carry_out, resident_bytes
+from harness import Failure
+from harness.http1 import Connection, request
+from harness.node import Node
+from harness.resp import encoded
+
+# Stands in every value and name of a key that strangers may not see, and in nothing they send.
+SECRET = "Zq7-not-for-you"
+OWNER = "honest"
+HIDDEN = [SECRET.encode(), b"$scrypt$"]
+CLOSED = ["closed", "default", "db1"]
+ADMIN = "the operator's secret"
+MIB = 1 << 20
+BIG_BYTES = 900_000
+# Connections that were left open in the middle of something.
+HELD_MAX = 120
+REGULARS = 4
+CLIENT_MEMORY_BYTES = 100 * MIB
+# What a process has beside the two that its options bound: code, fixed pools, pages half used.
+FIXED_BYTES = 80 * MIB
+
+
+class Cast:
+    """The accounts, made once: a password's hash takes a tenth of a second. Each battle begins with a copy."""
+
+    def __init__(self, binary, directory):
+        self.directory = directory
+        self.tls = directory + "-tls"
+        subprocess.run([binary, "cert", "--out", self.tls], check=True, stdout=subprocess.DEVNULL)
+        node = Node(binary, directory, env={"ADMIN_PASSWORD": ADMIN}, shards=1).wait_ready()
+        try:
+            connection = Connection(node)
+            self.admin = connection.token("admin", ADMIN)
+            self.owner, self.mallory = (
+                connection.expect(200, "POST", f"/auth/{name}", {"secret": f"of {name}"}, self.admin).json["token"]
+                for name in (OWNER, "mallory"))
+            connection.close()
+            node.drain()
+        finally:
+            node.kill()
+
+
+def commands_of(node):
+    """The Redis commands that a node says it has."""
+    docs = Peer(node.port, "docs", [])
+    found = []
+
+    def learn():
+        redis = redis_talk.RedisPeer(docs)
+        docs.say(encoded(b"COMMAND", b"DOCS") + encoded(b"COMMAND", b"INFO"))
+        for _ in range(2):
+            found.append((yield from redis.answer()))
+    carry_out(node, [learn()])
+    docs.close()
+    return redis_talk.Commands(*found)
+
+
+class Choice:
+    """Which parts of a battle happen: all, or those at or below the given places, as in 12 or 12.0.3."""
+
+    def __init__(self, places=None):
+        self.places = places
+
+    def __contains__(self, place):
+        return self.places is None or any(
+            one[:len(place)] == place or place[:len(one)] == one for one in self.places)
+
+
+class Battle:
+    def __init__(self, binary, directory, cast, seed, number, has_sanitizer=False):
+        self.binary, self.directory, self.cast = binary, directory, cast
+        self.seed, self.number = f"{seed}/{number}", number
+        self.has_sanitizer = has_sanitizer
+        self.done = []
+        self.log = []
+        self.held = []
+        self.idle = []
+        self.regulars = {}
+        self.ledger = {}
+        self.written = 0
+        self.bytes_most = 0
+        self.is_verifying = False
+        rng = random.Random(self.seed)
+        self.max_memory = rng.choice([16, 32, 64]) * MIB
+        self.evicts = rng.random() < 0.25
+        self.options = [
+            "--shards", str(rng.choice([1, 2, 3])), "--io", rng.choice(["auto", "epoll"]),
+            "--fsync", rng.choice(["always", "everysec", "no"]), "--max-memory", str(self.max_memory),
+            "--eviction", "lru" if self.evicts else "none", "--max-value", "1MiB", "--body-budget", "8MiB",
+            "--max-connections", "400", "--stream-buffer", rng.choice(["1KiB", "64KiB"]), "--snapshot-after", "1MiB"]
+        Peer.tls = None
+        if rng.random() < 0.4:
+            self.options += ["--tls-cert", cast.tls + "/cert.pem", "--tls-key", cast.tls + "/key.pem"]
+            Peer.tls = ssl.create_default_context(cafile=cast.tls + "/ca.pem")
+            Peer.tls.check_hostname = False
+        if rng.random() < 0.6:
+            self.options += ["--scripts", "everyone"]
+        self.node = None
+
+    # The setting: who is there, and what is whose.
+
+    def start(self):
+        environment = {"ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_CLIENT_MEMORY": str(CLIENT_MEMORY_BYTES)}
+        self.node = Node(self.binary, self.directory, *self.options, env=environment).wait_ready()
+
+    def set_the_scene(self):
+        shutil.copytree(self.cast.directory, self.directory)
+        self.start()
+        self.honest = Connection(self.node)
+        self.commands = commands_of(self.node)
+
+        for number in range(http_talk.MARKS):
+            self.put("marks", str(number), number)
+        for number in range(4):
+            self.put("open", f"big{number}", "b" * BIG_BYTES)
+        # Strangers are connected, and listen, before the tables are closed to them.
+        for number in range(REGULARS):
+            carry_out(self.node, [self.enter(self.redis_regular(number), number)])
+        for path in ("/default/subscribe", "/closed/subscribe?prefix=o", "/subscribe?topic=db1/*"):
+            peer = self.hold("a stream from before")
+            peer.say(request("GET", path))
+            peer.send_some()
+        for table in CLOSED:
+            self.honest.expect(200, "PUT", f"/{table}", {"read": "owner"}, self.cast.admin)
+        for table in CLOSED:
+            self.put(table, "owned1", SECRET)
+            self.put(table, "owned2", {"a": [SECRET]})
+            self.put(table, f"b-{SECRET}", 1)
+            self.put(table, "owned-list", [SECRET] * 3)
+
+    def enter(self, redis, number):
+        """One of the regular Redis clients logs in; some are in a table that will be closed."""
+        commands = [[b"AUTH", b"mallory", b"of mallory"]] if number == 0 else []
+        yield from redis.pipeline(commands + [[b"SELECT", b"%d" % (number // 2)]])
+
+    def put(self, table, key, value):
+        """A write of the honest user, who remembers what was acknowledged."""
+        answer = self.honest.ask("PUT", f"/{table}/key/{key}", {"value": value}, self.cast.owner)
+        if answer.status == 201:
+            self.ledger[table, key] = value
+        elif answer.status not in (429, 503, 507):
+            raise Failure(f"the owner's PUT of {table}/{key} was answered {answer}")
+
+    def peer(self, name, **more):
+        return Peer(self.node.port, name, HIDDEN, **more)
+
+    def hold(self, name, **more):
+        self.held.append(self.peer(name, **more))
+        return self.held[-1]
+
+    def redis_regular(self, number):
+        redis = self.regulars.get(number)
+        if redis is None or not redis.peer.is_open:
+            redis = self.regulars[number] = redis_talk.RedisPeer(self.peer(f"redis-{number}"))
+        return redis
+
+    # The steps.
+
+    def step(self, number, choice):
+        """Some talks at once; afterwards the node is there, and no larger than it may be."""
+        rng = random.Random(f"{self.seed}/{number}")
+        kinds = rng.choices(
+            [self.redis, self.unheard, self.http, self.socket, self.stream, self.rude, self.greedy, self.look, self.leave,
+             self.write, self.http2, self.rude_http2], [6, 1, 5, 2, 2, 3, 1, 2, 1, 3, 3, 1], k=rng.choice([1, 2, 4, 6]))
+        talks = []
+        taken = set()
+        # Those of this step are still busy.
+        self.idle = list(self.held)
+        for place, kind in enumerate(kinds):
+            rng = random.Random(f"{self.seed}/{number}/{place}")
+            path = (number, place)
+            if path in choice:
+                self.done.append(path)
+                talk = kind(rng, path, choice, taken)
+                talks += [talk] if talk else []
+        carry_out(self.node, talks)
+        while len(self.held) > HELD_MAX:
+            self.held.pop(0).close()
+        self.measure()
+
+    def measure(self):
+        if self.node.process.poll() is not None:
+            raise Failure(f"the node ended with {self.node.process.returncode}")
+        self.bytes_most = max(self.bytes_most, resident_bytes(self.node.process))
+        limit = self.max_memory + CLIENT_MEMORY_BYTES + FIXED_BYTES
+        if self.bytes_most > limit and not self.has_sanitizer:
+            raise Failure(f"the node holds {self.bytes_most // MIB} MiB; --max-memory is {self.max_memory // MIB}")
+
+    def note(self, path, text):
+        self.log.append(".".join(map(str, path)) + "  " + text)
+
+    def chosen(self, path, choice, batch):
+        """Those of the commands that happen."""
+        kept = [(path + (place,), words) for place, words in enumerate(batch) if path + (place,) in choice]
+        self.done += [inner for inner, _ in kept]
+        return [words for _, words in kept]
+
+    def redis(self, rng, path, choice, taken):
+        number = rng.choice([one for one in range(REGULARS + 1) if one not in taken] or [REGULARS])
+        taken.add(number)
+        if number == REGULARS:
+            redis = redis_talk.RedisPeer(self.peer("redis-new"))
+        else:
+            redis = self.redis_regular(number)
+        batch = self.chosen(path, choice, redis_talk.pipeline(rng, self.commands, path[0] * 17))
+        if redis.channels or redis.patterns:
+            batch.insert(0, [b"RESET"])
+        self.note(path, f"{redis.peer.name}: " + "; ".join(map(redis_talk.shown, batch)))
+        return redis.pipeline(batch)
+
+    def unheard(self, rng, path, choice, taken):
+        redis = redis_talk.RedisPeer(self.peer("redis-unheard"))
+        batch = self.chosen(path, choice, redis_talk.unheard(rng, self.commands, path[0] * 17))
+        self.note(path, "redis-unheard, between CLIENT REPLY OFF and ON: " + "; ".join(map(redis_talk.shown, batch)))
+        return redis.unheard(batch)
+
+    def http(self, rng, path, choice, taken):
+        batch = self.chosen(path, choice, http_talk.requests(rng, [self.cast.mallory]))
+        self.note(path, "http: " + "; ".join(http_talk.shown(data) for _, data in batch))
+        return http_talk.pipeline(self.peer("http"), batch)
+
+    def http2(self, rng, path, choice, taken):
+        batch = self.chosen(path, choice, http_talk.requests(rng, [self.cast.mallory]))
+        self.note(path, "http/2: " + "; ".join(http_talk.shown(data) for _, data in batch))
+        return http2_talk.streams(self.peer("http/2", application="h2"), batch)
+
+    def rude_http2(self, rng, path, choice, taken):
+        name, data = http2_talk.rude(rng)
+        self.note(path, f"http/2, and then nothing: {name}")
+        peer = self.hold("rude http/2", application="h2")
+        peer.say(data)
+        peer.send_some()
+
+    def socket(self, rng, path, choice, taken):
+        self.note(path, "operations on /ws")
+        return socket_talk.operations(self.peer("ws"), rng, [self.cast.mallory])
+
+    def stream(self, rng, path, choice, taken):
+        self.note(path, "a stream of events")
+        return http_talk.subscribe(self.hold("stream"), rng, [self.cast.mallory])
+
+    def rude(self, rng, path, choice, taken):
+        data = socket_talk.rude(rng, [self.cast.mallory]) if rng.random() < 0.3 else http_talk.rude(rng)
+        self.note(path, f"said, and then nothing: {data[:300]!r}")
+        peer = self.hold("rude")
+        peer.say(data)
+        peer.send_some()
+
+    def greedy(self, rng, path, choice, taken):
+        """Asks for much and reads nothing."""
+        name, data = redis_talk.greed(rng) if rng.random() < 0.5 else http_talk.greed(rng)
+        count = rng.choice([1, 5, 20])
+        self.note(path, f"{count} connections that do not read: {name}")
+        for _ in range(count):
+            peer = self.hold("greedy", receive_buffer=4096)
+            peer.say(data)
+            peer.send_some()
+
+    def look(self, rng, path, choice, taken):
+        """Reads a little of what the held connections were sent."""
+        for peer in self.idle:
+            if peer.is_open and rng.random() < 0.5:
+                peer.receive_some()
+                del peer.unread[:-64]
+
+    def leave(self, rng, path, choice, taken):
+        for peer in self.idle:
+            if rng.random() < 0.5:
+                peer.close(abruptly=rng.random() < 0.5)
+        self.held = [peer for peer in self.held if peer.is_open]
+
+    def write(self, rng, path, choice, taken):
+        """The honest user goes on; each value is a new one."""
+        self.written += 1
+        table = rng.choice(["open", "marks", *CLOSED])
+        value = rng.choice([self.written, "v" * 5000, {"n": self.written}])
+        if table in CLOSED:
+            value = [SECRET, value]
+        self.put(table, f"kept{rng.randrange(30)}", value)
+
+    # The end.
+
+    def verify(self):
+        """After a kill what was acknowledged is there, and what was closed is closed."""
+        self.is_verifying = True
+        self.close()
+        self.node.kill()
+        sound = subprocess.run([self.binary, "check", self.directory], capture_output=True, text=True)
+        if sound.returncode != 0:
+            raise Failure(f"after a kill `needletail check` exits {sound.returncode}: {sound.stdout}{sound.stderr}")
+        self.start()
+        self.honest = Connection(self.node)
+        for (table, key), value in self.ledger.items():
+            answer = self.honest.ask("GET", f"/{table}/key/{key}", token=self.cast.owner)
+            # A stranger may have taken the key of an evicted record.
+            if answer.status in (403, 404) and self.evicts:
+                continue
+            if answer.status != 200 or answer.json["value"] != value:
+                raise Failure(f"{table}/{key} was acknowledged as {str(value)[:100]}; after a kill it is {answer}")
+        for table in CLOSED:
+            answer = self.honest.ask("GET", f"/{table}/key/owned1")
+            if answer.status not in (401, 403):
+                raise Failure(f"{table} was closed; after a kill a stranger's GET is answered {answer}")
+        self.honest.expect(401, "POST", f"/auth/{OWNER}", {"secret": "a guess"})
+        self.node.drain()
+
+    def close(self):
+        for peer in self.held + [redis.peer for redis in self.regulars.values()]:
+            peer.close()
+        self.held, self.regulars = [], {}
+
+    def end(self):
+        self.close()
+        if self.node:
+            self.node.kill()
+
+
+def fight(battle, places=None, seconds=1e9, verifies=True):
+    """The failure, or None. Without places steps follow until the time is over."""
+    choice = Choice(places)
+    try:
+        battle.set_the_scene()
+        end = time.monotonic() + seconds
+        for number in itertools.count() if places is None else sorted({place[0] for place in places}):
+            if time.monotonic() > end:
+                break
+            battle.step(number, choice)
+        if verifies:
+            battle.verify()
+        return None
+    except (Failure, OSError, ValueError, KeyError) as failure:
+        return failure
+    finally:
+        battle.end()

@@ -1,0 +1,117 @@
+"""Headless Chromium, driven by its DevTools protocol, a WebSocket of its own."""
+import asyncio
+import base64
+import contextlib
+import itertools
+import json
+import pathlib
+import shutil
+import subprocess
+import tempfile
+
+import websockets
+
+ROOT = pathlib.Path(__file__).resolve().parents[3]
+#: Screenshots are left here, to be looked at.
+SHOTS = ROOT / ".build" / "clients"
+LIMIT = 20
+
+
+class Browser:
+    """One Chromium, its pages as sessions of one DevTools connection."""
+
+    async def start(self, *flags):
+        self.directory = tempfile.mkdtemp(prefix="needletail-chromium-")
+        self.process = subprocess.Popen(
+            ["chromium", "--headless=new", "--no-sandbox", "--disable-gpu",
+             "--disable-dev-shm-usage", "--no-first-run", "--window-size=900,700",
+             "--remote-debugging-port=0", f"--user-data-dir={self.directory}", *flags, "about:blank"],
+            stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        place = pathlib.Path(self.directory) / "DevToolsActivePort"
+        for _ in range(600):
+            if place.exists() and len(place.read_text().split()) == 2:
+                break
+            await asyncio.sleep(0.05)
+        port, path = place.read_text().split()
+        self.socket = await websockets.connect(f"ws://127.0.0.1:{port}{path}", max_size=None)
+        self.ids = itertools.count(1)
+        self.waiting = {}
+        #: What pages said by themselves: errors, and lines on their consoles.
+        self.events = []
+        self.reader = asyncio.create_task(self.read())
+        return self
+
+    async def read(self):
+        async for text in self.socket:
+            message = json.loads(text)
+            if "method" in message:
+                self.events.append(message)
+            waiting = self.waiting.pop(message.get("id"), None)
+            if waiting and not waiting.done():
+                waiting.set_result(message)
+
+    async def call(self, method, session=None, **parameters):
+        number = next(self.ids)
+        message = {"id": number, "method": method, "params": parameters}
+        if session:
+            message["sessionId"] = session
+        self.waiting[number] = asyncio.get_running_loop().create_future()
+        await self.socket.send(json.dumps(message))
+        answer = await asyncio.wait_for(self.waiting[number], LIMIT)
+        assert "error" not in answer, answer
+        return answer["result"]
+
+    async def open(self, url, is_private=True):
+        """A page in a window that shares nothing with the others, or in another tab of the first window."""
+        context = await self.call("Target.createBrowserContext") if is_private else {}
+        target = (await self.call("Target.createTarget", url="about:blank", **context))["targetId"]
+        session = (await self.call(
+            "Target.attachToTarget", targetId=target, flatten=True))["sessionId"]
+        page = Page(self, session)
+        await self.call("Runtime.enable", session)
+        await self.call("Log.enable", session)
+        await self.call("Page.navigate", session, url=url)
+        await page.until("document.readyState === 'complete'")
+        return page
+
+    def errors(self):
+        """What went wrong in pages: thrown and not caught, refused by a policy, or not loaded."""
+        for event in self.events:
+            said = event.get("params", {})
+            if event["method"] == "Runtime.exceptionThrown":
+                details = said["exceptionDetails"]
+                yield details.get("exception", {}).get("description", details["text"])
+            elif event["method"] == "Log.entryAdded" and said["entry"]["level"] == "error":
+                yield f"{said['entry']['text']} {said['entry'].get('url', '')}"
+
+    def stop(self):
+        self.process.kill()
+        self.process.wait()
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+
+class Page:
+    def __init__(self, browser, session):
+        self.browser, self.session = browser, session
+
+    async def run(self, script):
+        result = await self.browser.call(
+            "Runtime.evaluate", self.session, expression=script, awaitPromise=True,
+            returnByValue=True)
+        assert "exceptionDetails" not in result, result["exceptionDetails"]
+        return result["result"].get("value")
+
+    async def until(self, script):
+        """Waits until the page says that it is so."""
+        for _ in range(LIMIT * 20):
+            # A page that is being replaced by another runs no script.
+            with contextlib.suppress(AssertionError):
+                if await self.run(script):
+                    return
+            await asyncio.sleep(0.05)
+        raise AssertionError(f"never so: {script}; {await self.run('document.body.innerText')}")
+
+    async def shoot(self, name):
+        shot = await self.browser.call("Page.captureScreenshot", self.session, format="png")
+        SHOTS.mkdir(parents=True, exist_ok=True)
+        (SHOTS / f"{name}.png").write_bytes(base64.b64decode(shot["data"]))

@@ -1,0 +1,220 @@
+"""Headless Chromium against a node: what pages do with EventSource and WebSocket, unchanged."""
+import asyncio
+import signal
+import statistics
+import subprocess
+import sys
+import time
+
+from browser import ROOT, SHOTS, Browser
+from node import Node, name_of, report
+
+node = Node("--shards", "2")
+alice = node.token("alice")
+
+
+async def chromium_EventSource_comes_back_by_itself_after_a_restart(browser):
+    node.put("/es/key/k", "one", alice)
+    page = await browser.open(f"http://{node.address}/client")
+    await page.run("""
+        window.heard = [];
+        window.source = new EventSource("/es/subscribe/k");
+        source.onmessage = (e) => heard.push([e.lastEventId, JSON.parse(e.data)]);
+        source.addEventListener("reset", (e) => heard.push(["", "reset"]));
+        null""")
+    await page.until("heard.length === 1 && heard[0][1].initial")
+    await asyncio.to_thread(node.put, "/es/key/k", "two", alice)
+    await page.until("heard.length === 2 && heard[1][1].value.value === 'two'")
+    assert await page.run("heard[1][0]"), "the event had no id"
+    for how in [signal.SIGTERM, signal.SIGKILL]:
+        await page.run("heard.length = 0; null")
+        await asyncio.to_thread(node.restart, how)
+        # Only a client that names its last event is told that it can't be resumed from.
+        await page.until("heard.some(([, e]) => e === 'reset')")
+        await page.until("heard.some(([, e]) => e.value?.value === 'two')")
+        await page.run("heard.length = 0; null")
+        await asyncio.to_thread(node.put, "/es/key/k", "three", alice)
+        await page.until("heard.some(([, e]) => e.value?.value === 'three')")
+        await asyncio.to_thread(node.put, "/es/key/k", "two", alice)
+        await page.until("heard.some(([, e]) => e.value?.value === 'two')")
+    await page.run("source.close()")
+
+
+async def chromium_WebSocket_carries_out_operations(browser):
+    page = await browser.open(f"http://{node.address}/client")
+    answer = await page.run(f"""(async () => {{
+        const socket = new WebSocket(`ws://${{location.host}}/ws?access_token={alice}`);
+        const unread = [], waiting = [];
+        socket.onmessage = ({{ data }}) => {{
+            const message = JSON.parse(data);
+            waiting.length ? waiting.shift()(message) : unread.push(message);
+        }};
+        const hear = () => unread.length
+            ? unread.shift() : new Promise((resolve) => waiting.push(resolve));
+        await new Promise((resolve, reject) => {{
+            socket.onopen = resolve;
+            socket.onerror = () => reject(new Error("no connection"));
+        }});
+        const say = (message) => socket.send(JSON.stringify(message));
+        const all = [];
+        say({{ id: 1, op: "subscribe", table: "page", key: "k" }});
+        all.push(await hear());
+        say({{ id: 2, op: "put", table: "page", key: "k", value: "from a page" }});
+        all.push(await hear(), await hear());
+        say({{ id: 3, op: "get", table: "page", key: "k" }});
+        all.push(await hear());
+        const closed = new Promise((resolve) => socket.onclose = resolve);
+        socket.close(1000, "done");
+        const {{ code, wasClean }} = await closed;
+        return {{ all, code, wasClean, extensions: socket.extensions }};
+    }})()""")
+    messages = answer["all"]
+    assert messages[0] == {"id": 1, "status": 200}, messages
+    assert {m.get("event") for m in messages[1:3]} == {None, "Updated"}, messages
+    assert messages[3]["record"]["value"] == "from a page"
+    assert answer["code"] == 1000 and answer["wasClean"] and answer["extensions"] == "", answer
+
+
+async def chromium_hears_a_WebSocket_end_with_the_node(browser):
+    page = await browser.open(f"http://{node.address}/client")
+    await page.run("""
+        window.end = null;
+        window.said = [];
+        window.socket = new WebSocket(`ws://${location.host}/page/subscribe/k`);
+        socket.onmessage = ({ data }) => said.push(JSON.parse(data).event);
+        socket.onclose = ({ code, wasClean }) => { window.end = [code, wasClean]; };
+        null""")
+    await page.until("socket.readyState === 1")
+    await asyncio.to_thread(node.restart)
+    await page.until("end !== null")
+    assert await page.run("end") == [1001, True], await page.run("end")
+    assert (await page.run("said"))[-1] == "bye"
+
+
+async def chromium_watches_a_key_on_the_page_in_the_binary(browser):
+    await asyncio.to_thread(node.put, "/default/key/greeting", {"hello": "<b>world</b>"}, alice)
+    page = await browser.open(f"http://{node.address}/client?topic=default/greeting")
+    await page.until("document.getElementById('value').textContent === 'hello<b>world</b>'")
+    await asyncio.to_thread(node.put, "/default/key/greeting", {"hello": "again"}, alice)
+    await page.until("document.getElementById('value').textContent === 'helloagain'")
+    assert "version 2" in await page.run("document.getElementById('events').innerText")
+    # What is stored can't run: the policy allows only the node's own script.
+    await page.run("""
+        try {
+            const script = document.createElement("script");
+            script.textContent = "window.ran = true";
+            document.body.append(script);
+        } catch {}
+        null""")
+    assert not await page.run("window.ran === true")
+    await page.shoot("client")
+    # The address carries the topic, here of a whole table.
+    await page.run("document.getElementById('wider').click()")
+    await page.until("document.getElementById('value')?.textContent.includes('greetingagain')")
+
+
+async def chromium_plays_the_demo_of_the_landing_page(browser):
+    first, second = [await browser.open(f"http://{node.address}/") for _ in range(2)]
+    for page in [first, second]:
+        await page.until("!document.querySelector('#gates').disabled")
+        names = await page.run("document.querySelector('#topic').textContent")
+        assert names in ["flights/LH454", "flights/LH455"], names
+        # A listener that connects after a click gets that write as its initial state, without a time.
+        await page.until("""document.querySelector('#gates button:last-of-type').click(),
+            [...document.querySelectorAll('.took')].every((place) => parseFloat(place.textContent) > 0)""")
+        await page.until("""[...document.querySelectorAll('[data-gate]')].every(
+            (place) => place.textContent === 'C16')""")
+        status, record = await asyncio.to_thread(node.ask, "GET", "/" + names.replace("/", "/key/"))
+        assert status == 200 and record["value"]["gate"] == "C16" and "expires_at" in record, record
+    await first.shoot("landing")
+
+
+async def chromium_shows_the_status_board_in_two_windows(browser):
+    board = (ROOT / "Examples" / "status-board" / "index.html").as_uri()
+    ann, ben = [await browser.open(f"{board}#http://{node.address}") for _ in range(2)]
+
+    async def join(page, name):
+        await page.until("document.getElementById('link').textContent === 'live'")
+        await page.run(f"""
+            document.getElementById("user").value = "{name}";
+            document.getElementById("secret").value = "{name}'s secret";
+            document.getElementById("login").requestSubmit();
+            null""")
+
+    def shows(name, state, note):
+        return f"""[...document.querySelectorAll("#board li")].some((row) =>
+            row.dataset.name === "{name}" && row.classList.contains("{state}")
+            && row.querySelector(".note").textContent === "{note}")"""
+
+    await join(ann, "ann")
+    await ben.until(shows("ann", "in", ""))
+    await join(ben, "ben")
+    await ann.until(shows("ben", "in", ""))
+    assert not await ann.run("document.getElementById('login').offsetParent"), "still to join"
+    await ben.run("""
+        document.getElementById("state").value = "busy";
+        document.getElementById("note").value = "reading <i>mail</i>";
+        document.getElementById("status").requestSubmit();
+        null""")
+    await ann.until(shows("ben", "busy", "reading <i>mail</i>"))
+    await ann.shoot("board")
+    await asyncio.to_thread(node.restart)
+    await ann.until(shows("ben", "busy", "reading <i>mail</i>"))
+    await ben.run("document.getElementById('leave').click()")
+    await ann.until("document.querySelectorAll('#board li').length === 1")
+
+
+async def chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser):
+    text = (ROOT / "docs/guides/leaderboard.md").read_text().split("```html\n")[1].split("```")[0]
+    SHOTS.mkdir(parents=True, exist_ok=True)
+    (SHOTS / "leaderboard.html").write_text(text.replace("127.0.0.1:6660", node.address))
+    node.ask("POST", "/auth/game", {"secret": "open sesame"})
+    page = await browser.open((SHOTS / "leaderboard.html").as_uri())
+    await page.run("""
+        const list = document.querySelector('#top');
+        window.shown = {};
+        new MutationObserver(() => shown[list.firstChild?.textContent] = performance.timeOrigin + performance.now())
+            .observe(list, { childList: true });""")
+    took = []
+    with subprocess.Popen(["redis-cli", "-p", str(node.port)], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL,
+                          bufsize=0) as cli:
+        cli.stdin.write(b"AUTH game 'open sesame'\n")
+        for score in range(51):
+            began = time.time()
+            cli.stdin.write(b"ZADD leaderboard %d player%d\n" % (score, score))
+            # A question to the page would compete with the change.
+            await asyncio.sleep(0.02)
+            seen = f"shown['player{score}: {score}']"
+            await page.until(seen)
+            took.append(await page.run(seen) - began * 1000)
+    # The first change waits for the login.
+    print(f"leaderboard: from redis-cli into the page in {statistics.median(took[1:]):.1f} ms, at most {max(took[1:]):.1f}")
+
+
+async def main():
+    browser = await Browser().start()
+    try:
+        for test in [
+                chromium_EventSource_comes_back_by_itself_after_a_restart,
+                chromium_WebSocket_carries_out_operations,
+                chromium_hears_a_WebSocket_end_with_the_node,
+                chromium_watches_a_key_on_the_page_in_the_binary,
+                chromium_plays_the_demo_of_the_landing_page,
+                chromium_shows_each_change_of_the_leaderboard_in_the_docs,
+                chromium_shows_the_status_board_in_two_windows]:
+            # Words on the command line choose tests by their names.
+            if not all(word in test.__name__ for word in sys.argv[1:]):
+                continue
+            try:
+                await asyncio.wait_for(test(browser), 120)
+                report(name_of(test))
+            except Exception as error:
+                report(name_of(test), error)
+    finally:
+        browser.stop()
+
+
+try:
+    asyncio.run(main())
+finally:
+    node.remove()

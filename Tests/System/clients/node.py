@@ -1,0 +1,65 @@
+"""What the client tests share: a node that keeps its port over restarts, and their report."""
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import traceback
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."))
+import harness.node  # noqa: E402
+from harness.ports import free_port  # noqa: E402
+
+
+class Node(harness.node.Node):
+    def __init__(self, *options, **environment):
+        io, directory = os.environ.get("NEEDLETAIL_IO"), tempfile.mkdtemp(prefix="needletail-clients-")
+        super().__init__(
+            os.environ["NEEDLETAIL_BINARY"], directory, *(["--io", io] if io else []), *options, log=directory + "/log",
+            env={**os.environ, "ADMIN_PASSWORD": "the operator's", "NEEDLETAIL_SIGNUP": "open", **environment},
+            port=free_port())
+        self.address = f"{self.host}:{self.port}"
+        self.wait_ready()
+
+    def restart(self, how=signal.SIGTERM):
+        self.process.send_signal(how)
+        self.process.wait(15)
+        self.start()
+        self.wait_ready()
+
+    def remove(self):
+        self.kill()
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def ask(self, *request):
+        """Status and JSON."""
+        answer = super().ask(*request)
+        return answer.status, answer.json
+
+    def token(self, user):
+        status, answer = self.ask("POST", f"/auth/{user}", {"secret": f"{user}'s secret"})
+        assert status == 200, answer
+        return answer["token"]
+
+    def put(self, path, value, token):
+        status, answer = self.ask("PUT", path, {"value": value}, token)
+        assert status == 201, answer
+        return answer
+
+
+failures = 0
+
+
+def report(name, error=None):
+    """One line a test, as `run` counts them."""
+    global failures
+    if error is None:
+        print("ok", name, flush=True)
+        return
+    failures += 1
+    print("FAIL", name, flush=True)
+    traceback.print_exception(error, file=sys.stdout)
+
+
+def name_of(test):
+    return test.__name__.replace("_", " ")
