@@ -102,8 +102,10 @@ let package = Package(
         module("RedisCommands", ["Storage", "Buffers", "Invariant", "CScripts"]),
         module("HTTPAPI", ["Invariant", "Wire", "Keyspace", "Identity", "Compression"]),
         module("Accounts", ["Storage", "CPostgres"]),
+        module("Replication", ["Engine", "Journal", "Options"], small),
         module(
-            "Node", ["RedisCommands", "HTTPAPI", "Accounts", "Engine", "TLS", "HTTP2", "CConsole"]),
+            "Node",
+            ["RedisCommands", "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2", "CConsole"]),
         program("needletail", ["Node", "Options", "CGlibc"]),
 
         // The other two programs.

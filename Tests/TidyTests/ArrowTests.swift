@@ -30,11 +30,16 @@ private let arrows: [String: Set<String>] = [
         "Storage", "Machine", "Wire", "Keyspace", "Identity", "Options", "CPostgres", "Glibc",
         "Synchronization",
     ],
+    "Replication": [
+        "Cluster", "Engine", "Journal", "Keyspace", "Machine", "Options", "Glibc",
+        "Synchronization",
+    ],
     "Node": [
+        "Replication",
         "RedisCommands",
         "Storage",
         "Buffers",
-        "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster", "Engine",
+        "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster",
         "Options", "Compression", "HTTPAPI", "CConsole", "Accounts", "CScripts",
         "Glibc", "Synchronization",
     ],

@@ -2,6 +2,7 @@ import Accounts
 import HTTPAPI
 import Identity
 import Machine
+import Replication
 import Wire
 
 /// Accounts in a cluster. A name or an e-mail address must be unique. So only the home (the one

@@ -7,6 +7,7 @@ import Keyspace
 import Machine
 import Options
 import RedisCommands
+import Replication
 import Storage
 import Synchronization
 import Wire

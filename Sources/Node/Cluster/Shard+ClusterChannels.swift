@@ -1,3 +1,4 @@
+import Replication
 import Storage
 
 /// Sends the messages of Redis channels to the other nodes.

@@ -1,3 +1,4 @@
+import Replication
 import Storage
 import Buffers
 import Cluster

@@ -1,34 +1,11 @@
 import HTTPAPI
+import Replication
 import Storage
 import Cluster
 import Keyspace
 import Machine
 import Synchronization
 import Wire
-
-/// A point that the cluster thread asks every shard to reach. A shard that reaches it has handled
-/// all earlier messages from the thread.
-enum Barrier: Sendable {
-    /// The records of other nodes are merged and logged.
-    case merged
-    /// The thread has all changes that the shard has made so far.
-    case sent
-    /// The shard admits no more writes that need the home. The admitted writes are done, or have
-    /// reached the shard of their key.
-    case closed
-    /// After all shards are closed: the admitted writes are done, and the thread has their changes.
-    case drained
-    /// These versions, or newer ones, are on the disk. Only this barrier can fail.
-    case stored([Entry])
-}
-
-/// How many of the other members have applied this node's changes.
-struct Receipts: Sendable {
-    var count: Int
-    var others: Int
-
-    var isMajority: Bool { 2 * (count + 1) > others + 1 }
-}
 
 /// One shard's work that waits for the home, for barriers or for acknowledgements. Each waiting
 /// step has a pending-reply slot or a slot in the account service, which bounds their number.

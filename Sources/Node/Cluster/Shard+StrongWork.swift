@@ -1,4 +1,5 @@
 import HTTPAPI
+import Replication
 import Storage
 import Buffers
 import Keyspace

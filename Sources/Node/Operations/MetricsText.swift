@@ -1,3 +1,4 @@
+import Replication
 import Storage
 
 /// A snapshot in the text format of Prometheus 0.0.4 or of OpenMetrics 1.0.

@@ -1,3 +1,4 @@
+import Replication
 import Storage
 
 /// The figures of all shards at about the same moment. No shard is stopped to read them.

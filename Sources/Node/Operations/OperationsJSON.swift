@@ -1,3 +1,4 @@
+import Replication
 import Storage
 
 /// The JSON replies for operators and programs: `/metrics`, `/stats`, `/membership`.

@@ -1,6 +1,7 @@
 import Cluster
 import Machine
 import RedisCommands
+import Replication
 import Storage
 import Wire
 

@@ -6,6 +6,7 @@ import Identity
 import Keyspace
 import Machine
 import RedisCommands
+import Replication
 import Storage
 import Synchronization
 import Wire

@@ -6,6 +6,7 @@ import Keyspace
 import Machine
 public import Options
 import RedisCommands
+import Replication
 import Storage
 import Synchronization
 import Wire
@@ -69,7 +70,7 @@ public enum Node {
         let respListener = try listenForRESP(configuration)
         var door = try ClusterDoor(
             configuration, nodeID: directory.nodeID, bound: listener.address,
-            directory: directory.path, log: log)
+            directory: directory.path, log: log, whyUnreadable: TokenKeys.whyUnreadable)
         let cluster = try door.enter()
         configuration = door.configuration
         // Loading needs this option. A conflict is reported later: CONFIG SET may have settled it.
@@ -226,7 +227,7 @@ public enum Node {
         }
         try database?.start()
         unsafe state.pointee.wakeAll()
-        try door.open(exchange, cluster, options, signingKey: accounts.jwtKey)
+        try door.open(exchange, cluster, signingKey: accounts.jwtKey) { options.current }
         logWhoGetsIn(settings, options, bound: bound, directory: directory.path, log)
         logWhatStrangersRead(registry, log)
         let home = homePage(at: bound, scheme: configuration.requiresTLS ? "https" : "http")

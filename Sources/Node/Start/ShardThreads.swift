@@ -1,4 +1,5 @@
 import Accounts
+import Replication
 import Storage
 import Glibc
 import Keyspace

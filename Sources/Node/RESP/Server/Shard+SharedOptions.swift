@@ -2,6 +2,7 @@ import Keyspace
 import Machine
 import Options
 import RedisCommands
+import Replication
 import Storage
 import Wire
 

@@ -1,13 +1,13 @@
 /// Statistics on this node's appends to the engine, for `/metrics`. One batch is in flight at a
 /// time.
-struct AppendFigures {
+public struct AppendFigures: Sendable {
     /// The last batch was not acknowledged, and is sent again.
-    private(set) var isRetrying = false
+    public private(set) var isRetrying = false
     private var sentNs: UInt64 = 0
     private var totalNs: UInt64 = 0
     private var count: UInt64 = 0
 
-    var averageMs: Double { Double(totalNs / max(1, count)) / 1e6 }
+    public var averageMs: Double { Double(totalNs / max(1, count)) / 1e6 }
 
     mutating func sent(atNs nowNs: UInt64) { sentNs = nowNs }
 

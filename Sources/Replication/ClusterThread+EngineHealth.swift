@@ -32,10 +32,10 @@ final class EngineSurvey: Sendable {
 }
 
 /// The result of the last health check of this node's engine.
-struct EngineWatch {
-    var isHealthy = false
-    var memoryBytes = 0
-    var leaderChanges: UInt64 = 0
+public struct EngineWatch: Sendable {
+    public var isHealthy = false
+    public var memoryBytes = 0
+    public var leaderChanges: UInt64 = 0
     fileprivate var dueMs: Int64 = 0
     fileprivate var trouble: String?
 }

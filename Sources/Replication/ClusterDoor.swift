@@ -1,38 +1,38 @@
-import Accounts
 import Cluster
 import Engine
 import Glibc
-import Identity
 import Journal
-import Machine
-import Options
+public import Machine
+public import Options
 
 /// Enters a cluster at startup. The node rejoins its known members, joins the configured member, or
 /// runs alone until another node joins it.
-struct ClusterDoor {
+public struct ClusterDoor {
     /// The time limit for sending the last changes and stopping the engine.
-    static let stopMs: UInt64 = 7000
+    public static let stopMs: UInt64 = 7000
 
     /// After `enter`, the options that cannot change have the cluster's values.
-    private(set) var configuration: Configuration
+    public private(set) var configuration: Configuration
     /// The rules in the cluster's file. CONFIG SET may have overridden some, so those are checked
     /// after loading.
-    private(set) var savedRules: [String] = []
+    public private(set) var savedRules: [String] = []
     /// The file of a cluster's last survivor, which runs as a single node.
-    private(set) var alone: ClusterFile?
+    public private(set) var alone: ClusterFile?
     private let nodeID: String
     private let bound: SocketAddress
     private let directory: String
     private let log: Logger
     private let engine: EngineSource
+    /// Why the `--token-keys` at a path or URL cannot be read; nil if they can.
+    private let whyUnreadable: (String) -> String?
     /// Kept for the cluster's thread, because deriving the keys is slow.
     private var keys: ClusterKeys?
     /// The cluster's file with the flags of this start. A start that fails must not save them.
     private var unsaved: ClusterFile?
 
-    init(
+    public init(
         _ configuration: Configuration, nodeID: String, bound: SocketAddress, directory: String,
-        log: Logger
+        log: Logger, whyUnreadable: @escaping (String) -> String?
     ) throws(SystemError) {
         do throws(EngineFailure) {
             engine = try EngineSource(
@@ -45,10 +45,11 @@ struct ClusterDoor {
         self.bound = bound
         self.directory = directory
         self.log = log
+        self.whyUnreadable = whyUnreadable
     }
 
     /// Returns the node's cluster. A node without one first joins the configured cluster, if any.
-    mutating func enter() throws(SystemError) -> ClusterFile? {
+    public mutating func enter() throws(SystemError) -> ClusterFile? {
         var known = try ClusterFile.read(directory)
         if let refusal = known?.refusal, !refusal.isEmpty {
             throw SystemError("open \(directory)", ESTALE, hint: refusal)
@@ -121,7 +122,7 @@ struct ClusterDoor {
         let joining = Joining(
             member: member, objection: objection, keys: keys, directory: directory, log: log,
             engine: engine, engineListen: engineListen)
-        let name = Randomness.identifier().text
+        let name = JoinMessages.uniqueName()
         return try joining.join { local in
             let host = advertisedHost(local)
             return Membership.Member(
@@ -138,9 +139,9 @@ struct ClusterDoor {
 
     /// Starts the cluster's thread, or lets the first node that joins start it. Called once the
     /// node has accepted all its options.
-    func open(
-        _ exchange: ClusterExchange, _ cluster: ClusterFile?, _ options: LiveOptions,
-        signingKey: [UInt8]
+    public func open(
+        _ exchange: ClusterExchange, _ cluster: ClusterFile?, signingKey: [UInt8],
+        options: @escaping @Sendable () -> Configuration
     ) throws(SystemError) {
         try unsaved?.write(directory)
         guard let secret = configuration.clusterSecret else { return }
@@ -151,8 +152,8 @@ struct ClusterDoor {
             directory: directory, nodeID: nodeID, address: address(host),
             engineListen: engineListen, engineAddress: Self.text(host, enginePort),
             engine: engine, signingKey: signingKey,
-            rules: { [engineRule] in [engineRule] + options.current.sharedRules },
-            takesMinorityWrites: { options.current.minorityWrites },
+            rules: { [engineRule] in [engineRule] + options().sharedRules },
+            takesMinorityWrites: { options().minorityWrites },
             silenceMaxMs: Int64(configuration.silenceMaxMs),
             heartbeatMs: Int64(configuration.memberHeartbeatMs))
         settings.join = configuration.join.map { "\($0)" }
@@ -185,7 +186,7 @@ struct ClusterDoor {
     private func objection(to rules: [String]) -> String? {
         var taken = configuration
         if let conflict = engineConflict(rules) ?? taken.takeOver(rules) { return conflict }
-        guard let source = taken.tokenKeys, let reason = TokenKeys.whyUnreadable(source) else {
+        guard let source = taken.tokenKeys, let reason = whyUnreadable(source) else {
             return nil
         }
         return "this node cannot read the cluster's --token-keys: \(reason)"
@@ -234,7 +235,7 @@ struct ClusterDoor {
         return Self.host(of: bound)
     }
 
-    static func host(of address: SocketAddress) -> String {
+    public static func host(of address: SocketAddress) -> String {
         let text = address.text
         let host = text[..<(text.lastIndex(of: ":") ?? text.endIndex)]
         return String(host.filter { $0 != "[" && $0 != "]" })

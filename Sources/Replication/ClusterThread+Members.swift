@@ -1,8 +1,6 @@
-import Accounts
 import Cluster
 import Engine
 import Glibc
-import Identity
 import Keyspace
 import Machine
 import Synchronization

@@ -1,9 +1,9 @@
-import Cluster
-import Keyspace
+public import Cluster
+public import Keyspace
 
 /// A question to other members, on behalf of a shard.
-struct Inquiry: Sendable {
-    enum Subject: Sendable {
+public struct Inquiry: Sendable {
+    public enum Subject: Sendable {
         /// Waits until this node has the writes of the stamp's origin, up to the stamp.
         case writes(upTo: Stamp)
         /// Adds up the subscribers of a key in the shared space.
@@ -13,17 +13,23 @@ struct Inquiry: Sendable {
     }
 
     /// Short, because syncs and moves of the home wait for the answer.
-    static let versionsTimeoutMs: Int64 = 500
+    public static let versionsTimeoutMs: Int64 = 500
 
     var subject: Subject
     var shard: Int
-    var number: UInt64
+    public var number: UInt64
 
     var beganMs: Int64 = 0
     var repeatMs: Int64 = 0
     var counts: [Origin: Int] = [:]
     /// The end of the origin's chain of changes, as reported at some time after the write.
     var mark: Mark?
+
+    public init(subject: Subject, shard: Int, number: UInt64) {
+        self.subject = subject
+        self.shard = shard
+        self.number = number
+    }
 }
 
 extension ClusterThread {

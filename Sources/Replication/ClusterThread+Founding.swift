@@ -1,8 +1,6 @@
-import Accounts
 import Cluster
 import Engine
 import Glibc
-import Identity
 import Keyspace
 import Machine
 import Synchronization
@@ -12,7 +10,7 @@ final class FoundersTrial: Sendable {
     /// How long the engine waits for a node that has asked to meet it.
     private static let patienceMs: UInt64 = 20_000
 
-    let clusterID = Randomness.identifier().text
+    let clusterID = JoinMessages.uniqueName()
     let failure = Guarded<String?>(nil)
     private let endMs = Atomic<UInt64>(0)
     private let running = Atomic(false)
@@ -80,7 +78,7 @@ extension ClusterThread {
         founder.engineAddress = ClusterDoor.reachable(settings.engineAddress, at: request.call.host)
         var me = Membership.Member(
             origin: 1, nodeID: founder.nodeID, address: founder.address,
-            engineAddress: founder.engineAddress, engineName: Randomness.identifier().text)
+            engineAddress: founder.engineAddress, engineName: JoinMessages.uniqueName())
         if case .own(let path) = settings.engine {
             let trial = admissions.trial
             if let failure = trial.failure.withLock({ $0.take() }) {
@@ -108,7 +106,7 @@ extension ClusterThread {
         guard let new = file.membership.add(request.member, at: wallMs) else {
             return answer(request, .refused("the cluster has 255 members"))
         }
-        let id = Randomness.identifier().text
+        let id = JoinMessages.uniqueName()
         file.clusterID =
             settings.alone.map { ClusterID($0.clusterID).next(for: file.membership, tag: id) } ?? id
         EngineKeeper.wipe(directory: settings.directory)

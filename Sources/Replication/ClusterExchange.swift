@@ -1,14 +1,14 @@
-import Cluster
+public import Cluster
 import Glibc
-import Keyspace
-import Machine
-import Synchronization
+public import Keyspace
+public import Machine
+public import Synchronization
 
 /// Ordered, non-blocking queues between the shards and the cluster thread.
 ///
 /// A standalone node has an empty exchange: each shard checks only one flag per turn.
-@safe final class ClusterExchange: @unchecked Sendable {
-    enum ForShard: Sendable {
+@safe public final class ClusterExchange: @unchecked Sendable {
+    public enum ForShard: Sendable {
         /// Start to replicate changes, with stamps of this origin that are greater than `after`.
         /// `isNew`: the first full copy has not arrived yet, so clients must wait.
         case share(origin: Origin, after: Stamp, isNew: Bool)
@@ -58,7 +58,7 @@ import Synchronization
         case alone
     }
 
-    enum ForThread: Sendable {
+    public enum ForThread: Sendable {
         /// The shard's committed changes, in order.
         case changed([Entry])
         /// Everything up to this stamp is on the disk, and was sent.
@@ -84,39 +84,39 @@ import Synchronization
     }
 
     private let shards: [Guarded<[ForShard]>]
-    private let hasParcels: UnsafeMutablePointer<Atomic<Bool>>
+    @usableFromInline let hasParcels: UnsafeMutablePointer<Atomic<Bool>>
     private let shardWakers: [Waker]
     private let thread = Guarded<[ForThread]>([])
     private let isThreadCalled = Atomic(false)
     /// Wakes the cluster thread.
     let waker: Waker
     /// Bytes of records and published messages that wait for the shards.
-    let mergingBytes = Atomic(0)
+    public let mergingBytes = Atomic(0)
     /// The end of the lease under which the shards may run read-modify-write commands (see `Home`),
     /// by the monotonic clock.
-    let homeUntilMs = Atomic<UInt64>(0)
+    public let homeUntilMs = Atomic<UInt64>(0)
     /// `ClusterClock.offsetMs`.
-    let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
+    public let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
     /// This node's writes that lost to those of a member which was out of reach.
-    let lostWrites = Atomic<UInt64>(0)
+    public let lostWrites = Atomic<UInt64>(0)
     /// The highest stamp of this node's own writes. The shards' outboxes raise it.
     nonisolated(unsafe) let newestStamp = UnsafeMutablePointer<Atomic<UInt64>>.allocate(capacity: 1)
     /// The stamp of the strong log after this node's last proposal.
-    let agreedStamp = Atomic<UInt64>(0)
+    public let agreedStamp = Atomic<UInt64>(0)
     /// The cluster state that this node reports; nil if the node is alone.
-    let view: Guarded<ClusterView?>
+    public let view: Guarded<ClusterView?>
     /// The node must not take part in its cluster, so it stops with the status 1.
-    let isRemoved = Atomic(false)
+    public let isRemoved = Atomic(false)
 
     /// The node has joined a cluster and has no data yet, so clients must wait from startup.
-    let startsNew: Bool
+    public let startsNew: Bool
     /// The node's origin, if it belongs to a cluster from its first request on; otherwise 0.
-    let startsAs: Origin
+    public let startsAs: Origin
     /// Starts the thread; nil if CLUSTER_SECRET is unset or the thread already runs.
     private let launch = Guarded<(@Sendable () -> Void)?>(nil)
     private let isRunning = Atomic(false)
 
-    init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
+    public init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
         unsafe newestStamp.initialize(to: Atomic(0))
         self.shardWakers = shardWakers
         startsNew = cluster?.isNew ?? false
@@ -131,7 +131,7 @@ import Synchronization
         waker = try Waker.make()
     }
 
-    var shardCount: Int { shardWakers.count }
+    public var shardCount: Int { shardWakers.count }
 
     // MARK: The thread's life
 
@@ -139,7 +139,7 @@ import Synchronization
     func allow(_ body: @escaping @Sendable () -> Void) { launch.withLock { $0 = body } }
 
     /// Starts the thread unless it runs. False: this node takes no part in a cluster.
-    func start() -> Bool {
+    public func start() -> Bool {
         launch.withLock { launch in
             guard let body = launch else { return isRunning.load(ordering: .acquiring) }
             isRunning.store(true, ordering: .releasing)
@@ -158,7 +158,7 @@ import Synchronization
     }
 
     /// Ends the thread, and waits for that.
-    func stop(withinMs: UInt64) {
+    public func stop(withinMs: UInt64) {
         send(.stop)
         let end = Clock.monotonicMs() + withinMs
         while isRunning.load(ordering: .acquiring), Clock.monotonicMs() < end { usleep(2000) }
@@ -166,7 +166,8 @@ import Synchronization
 
     // MARK: For shards
 
-    func send(_ parcel: ForShard, to shard: Int) {
+    public func send(_ parcel: ForShard, to shard: Int) {
+        invariant(shards.indices.contains(shard), "a parcel for shard \(shard) of \(shardCount)")
         shards[shard].withLock { $0.append(parcel) }
         if unsafe !hasParcels[shard].exchange(true, ordering: .acquiringAndReleasing) {
             shardWakers[shard].wake()
@@ -174,26 +175,26 @@ import Synchronization
     }
 
     /// The bytes that a published message adds to `mergingBytes` for each shard.
-    static func publishedBytes(_ channel: [UInt8], _ message: [UInt8]) -> Int {
+    public static func publishedBytes(_ channel: [UInt8], _ message: [UInt8]) -> Int {
         channel.count + message.count + 128
     }
 
     /// Sends a published message to the subscribers on all shards.
-    func deliver(_ channel: [UInt8], _ message: [UInt8], isSharded: Bool) {
+    public func deliver(_ channel: [UInt8], _ message: [UInt8], isSharded: Bool) {
         mergingBytes.add(shardCount * Self.publishedBytes(channel, message), ordering: .relaxed)
         sendAll(.published(channel: channel, message: message, isSharded: isSharded))
     }
 
-    func sendAll(_ parcel: ForShard) {
+    public func sendAll(_ parcel: ForShard) {
         for shard in shardWakers.indices { send(parcel, to: shard) }
     }
 
-    @inline(__always)
-    func hasParcels(for shard: Int) -> Bool {
+    @inlinable
+    public func hasParcels(for shard: Int) -> Bool {
         unsafe hasParcels[shard].load(ordering: .acquiring)
     }
 
-    func take(for shard: Int) -> [ForShard] {
+    public func take(for shard: Int) -> [ForShard] {
         _ = unsafe hasParcels[shard].exchange(false, ordering: .acquiringAndReleasing)
         return shards[shard].withLock { parcels in
             let taken = parcels
@@ -204,15 +205,15 @@ import Synchronization
 
     // MARK: For the thread
 
-    func send(_ parcel: ForThread) {
+    public func send(_ parcel: ForThread) {
         queue(parcel)
         wakeThread()
     }
 
     /// The caller has to call `wakeThread` later.
-    func queue(_ parcel: ForThread) { thread.withLock { $0.append(parcel) } }
+    public func queue(_ parcel: ForThread) { thread.withLock { $0.append(parcel) } }
 
-    func wakeThread() {
+    public func wakeThread() {
         if !isThreadCalled.exchange(true, ordering: .acquiringAndReleasing) { waker.wake() }
     }
 
@@ -234,45 +235,45 @@ import Synchronization
 }
 
 /// A scan, in slices, of all records newer than a stamp, optionally limited to one origin.
-struct ClusterWalk: Sendable {
-    var number: UInt64
-    var after: Stamp
-    var origin: Origin?
+public struct ClusterWalk: Sendable {
+    public var number: UInt64
+    public var after: Stamp
+    public var origin: Origin?
 }
 
 /// The cluster as `/membership`, `/ready` and the metrics show it.
-struct ClusterView: Sendable {
-    struct Node: Sendable {
-        var origin: Origin
-        var isMe: Bool
-        var address: String
-        var nodeID: String
-        var isAlive: Bool
-        var lastHeardMs: Int64
-        var isLeader: Bool
+public struct ClusterView: Sendable {
+    public struct Node: Sendable {
+        public var origin: Origin
+        public var isMe: Bool
+        public var address: String
+        public var nodeID: String
+        public var isAlive: Bool
+        public var lastHeardMs: Int64
+        public var isLeader: Bool
         /// The member's replication lag, in milliseconds.
-        var lagMs: Int64
+        public var lagMs: Int64
     }
 
-    var nodes: [Node] = []
+    public var nodes: [Node] = []
     /// This node has caught up with the other members.
-    var isCaughtUp = false
+    public var isCaughtUp = false
     /// The reason why the node has not caught up yet.
-    var waitsFor: StaticString = ""
+    public var waitsFor: StaticString = ""
     /// Why the node should get no clients, whether it has caught up or not.
-    var trouble: StaticString?
-    var isClockFar = false
+    public var trouble: StaticString?
+    public var isClockFar = false
     /// How many members report that they are not well.
-    var behindCount = 0
-    var lostWrites: UInt64 = 0
-    var hasEngine = false
-    var engine = EngineWatch()
+    public var behindCount = 0
+    public var lostWrites: UInt64 = 0
+    public var hasEngine = false
+    public var engine = EngineWatch()
     /// How many local changes the engine has not stored yet.
-    var unstored = 0
-    var appends = AppendFigures()
-    var merged: UInt64 = 0
-    var sent: UInt64 = 0
-    var sentBytes: UInt64 = 0
+    public var unstored = 0
+    public var appends = AppendFigures()
+    public var merged: UInt64 = 0
+    public var sent: UInt64 = 0
+    public var sentBytes: UInt64 = 0
     /// How many times this node has become the home.
-    var arrivals: UInt64 = 0
+    public var arrivals: UInt64 = 0
 }

@@ -1,11 +1,11 @@
 import Machine
-import Cluster
+public import Cluster
 import Engine
 import Keyspace
 import Synchronization
 
 /// The thread's state of the log in which all members agree on strong writes.
-struct StrongLog {
+public struct StrongLog {
     /// The shards keep the requests. The group's only operation is a round, and its answer names
     /// the shards whose drafts are in the proposal.
     typealias Group = StrongGroup<Void, [Int]>
@@ -20,7 +20,7 @@ struct StrongLog {
 
     static let subject = "s.strong"
     /// Room for the largest value plus some small ones. This size fits in one engine message.
-    static let proposalBytesMax = Keyspace.sharedValueBytesMax + (1 << 20)
+    public static let proposalBytesMax = Keyspace.sharedValueBytesMax + (1 << 20)
 
     var group = Group(0, epoch: 0)
     var turns = Turns()
@@ -35,7 +35,9 @@ struct StrongLog {
     /// The last sequence of the log that each member has on its disk.
     var synced: [Origin: UInt64] = [:]
 
-    static func bytes(of entries: [Entry]) -> Int { entries.reduce(0) { $0 + $1.value.count + 32 } }
+    public static func bytes(of entries: [Entry]) -> Int {
+        entries.reduce(0) { $0 + $1.value.count + 32 }
+    }
 }
 
 /// Strong writes: the shards draft them, the engine's log orders them, and every node merges them

@@ -1,20 +1,20 @@
-import Cluster
+public import Cluster
 import Glibc
-import Keyspace
-import Machine
+public import Keyspace
+public import Machine
 
 /// What a node remembers of its cluster between two runs: one small file in `--dir`, replaced as a
 /// whole.
 ///
 /// The file describes only durable state. The records are in the shards' journals.
-struct ClusterFile: Equatable {
+public struct ClusterFile: Equatable, Sendable {
     static let name = "cluster"
     private static let signature = Array("NTLCLUS1".utf8)
 
     var clusterID = ""
-    var origin: Origin = 0
+    public var origin: Origin = 0
     /// Signs the tokens of all nodes.
-    var signingKey: [UInt8] = []
+    public var signingKey: [UInt8] = []
     var membership = Membership()
     /// The sequence of the membership document in the engine's stream.
     var membersSequence: UInt64 = 0
@@ -33,7 +33,7 @@ struct ClusterFile: Equatable {
     var cursors: [Origin: Cluster.Cursor] = [:]
     var claim = Stamp(rawValue: 0)
     var complete = Stamp(rawValue: 0)
-    var reserved = Stamp(rawValue: 0)
+    public var reserved = Stamp(rawValue: 0)
     var copied = Stamp(rawValue: 0)
     var horizon = Stamp(rawValue: 0)
     /// The last message of the strong log that is on the disk. Later ones have greater stamps.
@@ -145,7 +145,7 @@ struct ClusterFile: Equatable {
     init() {}
 
     /// nil: the node never belonged to a cluster.
-    static func read(_ directory: String) throws(SystemError) -> ClusterFile? {
+    public static func read(_ directory: String) throws(SystemError) -> ClusterFile? {
         let path = directory + "/" + name
         let fd = unsafe Glibc.open(path, O_RDONLY | O_CLOEXEC | O_NOFOLLOW)
         guard fd >= 0 else {

@@ -1,5 +1,6 @@
 import Cluster
 import Engine
+import Machine
 
 /// The join handshake: three requests with encrypted bodies to a member's own port. They are the
 /// hello, the request for the cluster's rules, and the request to join.
@@ -29,6 +30,9 @@ enum JoinMessages {
         let rules = from.takeTexts()
         return from.isWhole ? rules : nil
     }
+
+    /// A name for a cluster or an engine that no other has.
+    static func uniqueName() -> String { hex(Randomness.bytes(16)) }
 
     // MARK: Bodies
 
@@ -71,12 +75,17 @@ enum JoinMessages {
 }
 
 /// The context of a join request, from the shard that received it.
-struct JoinCall: Equatable, Sendable {
+public struct JoinCall: Equatable, Sendable {
     /// The shard and the ticket that get the answer.
-    var shard = 0
-    var ticket: UInt64 = 0
+    var shard: Int
+    var ticket: UInt64
     /// The address under which the other node has reached this one.
-    var host = ""
+    public var host = ""
+
+    public init(shard: Int = 0, ticket: UInt64 = 0) {
+        self.shard = shard
+        self.ticket = ticket
+    }
 }
 
 /// A joining node's description of itself.

@@ -5,12 +5,19 @@ import Machine
 import Synchronization
 
 /// A client that waits until other members have applied this node's changes.
-struct ReceiptWait: Sendable {
+public struct ReceiptWait: Sendable {
     var shard: Int
-    var number: UInt64
+    public var number: UInt64
     /// How many members must acknowledge; nil: all live members.
     var count: Int?
     var timeoutMs: Int64
+
+    public init(shard: Int, number: UInt64, count: Int?, timeoutMs: Int64) {
+        self.shard = shard
+        self.number = number
+        self.count = count
+        self.timeoutMs = timeoutMs
+    }
 }
 
 /// The cluster thread's part in moving the home (see `Home`) and in collecting acknowledgements. It

@@ -1,0 +1,30 @@
+public import Cluster
+
+/// A point that the cluster thread asks every shard to reach. A shard that reaches it has handled
+/// all earlier messages from the thread.
+public enum Barrier: Sendable {
+    /// The records of other nodes are merged and logged.
+    case merged
+    /// The thread has all changes that the shard has made so far.
+    case sent
+    /// The shard admits no more writes that need the home. The admitted writes are done, or have
+    /// reached the shard of their key.
+    case closed
+    /// After all shards are closed: the admitted writes are done, and the thread has their changes.
+    case drained
+    /// These versions, or newer ones, are on the disk. Only this barrier can fail.
+    case stored([Entry])
+}
+
+/// How many of the other members have applied this node's changes.
+public struct Receipts: Sendable {
+    public var count: Int
+    public var others: Int
+
+    public init(count: Int, others: Int) {
+        self.count = count
+        self.others = others
+    }
+
+    public var isMajority: Bool { 2 * (count + 1) > others + 1 }
+}
