@@ -7,7 +7,7 @@ enum EngineConfiguration {
     static let messageBytesMax = 16 << 20
 
     static func text(
-        _ settings: EngineKeeper.Settings, folder: String, clientPort: UInt16
+        _ settings: EngineSupervisor.Settings, folder: String, clientPort: UInt16
     ) -> String {
         let keys = settings.keys
         let routes = settings.routes.map {
@@ -81,7 +81,7 @@ enum EngineConfiguration {
 
     /// The names in the node's certificate: the others check the name or address that they connect
     /// to.
-    static func names(of settings: EngineKeeper.Settings) -> [String] {
+    static func names(of settings: EngineSupervisor.Settings) -> [String] {
         var names: [String] = []
         for address in [settings.advertise, settings.listen] {
             let name = host(of: address)

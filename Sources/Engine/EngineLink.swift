@@ -40,7 +40,7 @@ public final class EngineLink {
     private enum Request {
         case append(ticket: UInt64)
         case read(ticket: UInt64, [Stored])
-        case errand(ticket: UInt64, any Errand)
+        case task(ticket: UInt64, any JetStreamTask)
         case trim(ticket: UInt64)
     }
 
@@ -200,9 +200,9 @@ public final class EngineLink {
         carryOn(Tidying(bytesMax: bytesMax, keptSinceS: sinceS, prefix: prefix), ticket)
     }
 
-    private func carryOn(_ errand: any Errand, _ ticket: UInt64) {
-        let (name, body) = errand.question
-        ask(name, body, .errand(ticket: ticket, errand), within: Self.provideWaitMs)
+    private func carryOn(_ task: any JetStreamTask, _ ticket: UInt64) {
+        let (name, body) = task.question
+        ask(name, body, .task(ticket: ticket, task), within: Self.provideWaitMs)
     }
 
     /// Removes the messages of a subject before one of its sequences. That message and all later
@@ -255,7 +255,7 @@ public final class EngineLink {
             switch request {
             case .append(let ticket): .appended(ticket: ticket, .unknown)
             case .read(let ticket, _): .readFailed(ticket: ticket, why: why)
-            case .errand(let ticket, _), .trim(let ticket): .done(ticket: ticket, failure: why)
+            case .task(let ticket, _), .trim(let ticket): .done(ticket: ticket, failure: why)
             }
         if sentMs + pauseMs <= nowMs {
             events.append(event)
@@ -540,9 +540,9 @@ public final class EngineLink {
                     item.request, sentMs: item.sentMs, why: answer.reason,
                     pauseMs: isContended ? Self.contentionPauseMs : Self.failurePauseMs)
             }
-        case .errand(let ticket, var errand):
-            switch errand.take(answer) {
-            case .goesOn: carryOn(errand, ticket)
+        case .task(let ticket, var task):
+            switch task.take(answer) {
+            case .goesOn: carryOn(task, ticket)
             case .done: events.append(.done(ticket: ticket, failure: nil))
             case .failed(let why): fail(item.request, sentMs: item.sentMs, why: why)
             }

@@ -3,10 +3,10 @@ internal import Machine
 /// An engine without streams that runs for a few seconds before a join. It shows whether the
 /// engines reach each other, and counts for no majority.
 ///
-/// Like ``EngineKeeper``, it belongs to one thread.
+/// Like ``EngineSupervisor``, it belongs to one thread.
 public final class EngineTrial {
     private let folder: String
-    private let keeper: EngineKeeper
+    private let supervisor: EngineSupervisor
     private let link: EngineLink
 
     /// Starts the engine. It has its own name and folder, and ends with this object.
@@ -16,19 +16,19 @@ public final class EngineTrial {
     ) throws(EngineFailure) {
         try Self.checkFree(listen)
         folder = directory + "/trial"
-        var settings = EngineKeeper.Settings(
+        var settings = EngineSupervisor.Settings(
             binary: try EngineBinary.find(path, directory: directory), directory: folder,
             nodeName: "trial-\(String(UInt64.random(in: 0 ... .max), radix: 36))",
             clusterID: clusterID, keys: keys, listen: listen, advertise: advertise, routes: routes)
         settings.isTrial = true
-        keeper = EngineKeeper(settings)
-        try keeper.start()
-        link = EngineLink([keeper.address], clusterID: clusterID)
+        supervisor = EngineSupervisor(settings)
+        try supervisor.start()
+        link = EngineLink([supervisor.address], clusterID: clusterID)
         link.subscribe("l.*")
     }
 
     deinit {
-        keeper.stop()
+        supervisor.stop()
         FileBytes.removeAll(below: folder)
     }
 

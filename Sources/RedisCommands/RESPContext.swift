@@ -46,7 +46,7 @@ public enum PartStep: UInt8, BitwiseCopyable, Sendable {
     case weigh
     /// Returns the stamp of a key's record; 0 if the key does not exist.
     case stamp
-    /// Returns the shard's figures for each database, in the text form of `DatabaseFigures`.
+    /// Returns the shard's figures for each database, in the text form of `DatabaseMetrics`.
     case databases
 
     /// Shows a command to the connections that sent MONITOR.

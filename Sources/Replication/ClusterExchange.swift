@@ -37,20 +37,20 @@ public import Synchronization
         case home(hasMajority: Bool, after: Stamp)
         /// Why writes are held up; nil: they are not. It overtakes the other parcels.
         case block(WriteBlock?)
-        /// See `Home.Output.overtaken`.
+        /// See `WriteLease.Output.overtaken`.
         case overtaken
         /// A member was last heard at this time of day, or is heard again.
         case silent(Origin, sinceMs: Int64)
         case returned(Origin, atMs: Int64)
         case receipts(number: UInt64, Receipts)
-        case inquired(number: UInt64, Int?)
+        case queryEnded(number: UInt64, Int?)
         case countSubscribers(table: [UInt8], key: [UInt8], id: UInt64, asker: Origin)
         /// The shard answers with `drafted`. `replicas`: how many other members make a majority.
         case draft(number: UInt64, after: Stamp, replicas: Int)
         /// The outcome of the shard's last draft: a majority has stored it, or the outcome will
         /// never be known.
         case verdict(isAgreed: Bool)
-        /// The asking shard gets `inquired`, with 0 if the table is empty.
+        /// The asking shard gets `queryEnded`, with 0 if the table is empty.
         case findRecords(TableNumber, number: UInt64, asker: Int)
         /// A member has joined, left, died or returned.
         case topology
@@ -72,8 +72,8 @@ public import Synchronization
         case wantHome(anew: Bool)
         case disk(shard: Int, isFull: Bool)
         case wantReceipts(ReceiptWait)
-        case inquire(Inquiry)
-        case sendNote(Note, to: Origin)
+        case askPeers(PeerQuery)
+        case sendMessage(PeerMessage, to: Origin)
         /// The member with this origin is gone for good.
         case forget(Origin)
         /// These members are gone for good, and the remaining ones are not a majority.
@@ -92,7 +92,7 @@ public import Synchronization
     let waker: Waker
     /// Bytes of records and published messages that wait for the shards.
     public let mergingBytes = Atomic(0)
-    /// The end of the lease under which the shards may run read-modify-write commands (see `Home`),
+    /// The end of the lease under which the shards may run read-modify-write commands (see `WriteLease`),
     /// by the monotonic clock.
     public let homeUntilMs = Atomic<UInt64>(0)
     /// `ClusterClock.offsetMs`.
@@ -270,7 +270,7 @@ public struct ClusterView: Sendable {
     public var engine = EngineWatch()
     /// How many local changes the engine has not stored yet.
     public var unstored = 0
-    public var appends = AppendFigures()
+    public var appends = AppendMetrics()
     public var merged: UInt64 = 0
     public var sent: UInt64 = 0
     public var sentBytes: UInt64 = 0

@@ -93,7 +93,7 @@ extension ClusterThread {
             write(entries)
             guard isDone else { return }
             walks[number] = nil
-            replica!.relayed(&ledger)
+            replica!.relayed(&journal)
         case .repeating:
             write(entries)
             guard isDone else { return }
@@ -132,8 +132,8 @@ extension ClusterThread {
             packer.put(number)
             packer.put(walk)
             head.pack(into: &packer)
-            packer.put(ledger.next.agreedSequence)
-            packer.put(ledger.next.agreedStamp)
+            packer.put(journal.next.agreedSequence)
+            packer.put(journal.next.agreedStamp)
             link?.publish(inbox, packer.bytes)
             return
         }
@@ -205,7 +205,7 @@ extension ClusterThread {
             copying.agreed = GroupCopy(
                 sequence: from.take(UInt64.self),
                 entries: [Entry(key: [], value: [], stamp: from.takeStamp())])
-            guard from.isWhole, replica!.begin(head, &ledger) else {
+            guard from.isWhole, replica!.begin(head, &journal) else {
                 self.copying = nil
                 return
             }
@@ -220,15 +220,15 @@ extension ClusterThread {
         let isLast = from.takeFlag()
         let entries = from.takeEntries()
         guard from.isWhole else { return }
-        guard replica!.take(copied: entries, &ledger) else {
+        guard replica!.take(copied: entries, &journal) else {
             self.copying = nil
             return
         }
         flush()
         if isLast {
             self.copying = nil
-            replica!.finishCopy(&ledger)
-            carryOut(strong: strong.group.take(copying.agreed, &ledger))
+            replica!.finishCopy(&journal)
+            carryOut(strong: strong.group.take(copying.agreed, &journal))
             // Clients wait until a sync confirms that the whole copy is here.
             nextSyncMs = 0
             return

@@ -20,7 +20,7 @@ extension ClusterThread {
             if subject.hasPrefix("l.") {
                 receiveLive(payload)
             } else if subject.hasPrefix("h.") {
-                receiveNote(payload)
+                receiveMessage(payload)
             } else if subject.hasPrefix("c.") {
                 deliver(payload)
             } else if subject.hasPrefix("n.") {
@@ -64,12 +64,12 @@ extension ClusterThread {
 
     private func receiveLive(_ payload: [UInt8]) {
         guard replica != nil, let batch = Batch(packed: payload),
-            batch.origin != ledger.next.origin
+            batch.origin != journal.next.origin
         else { return }
         noteAlive(batch.origin)
         heard[batch.origin] = (wallMs, batch.complete)
         unread.remove(batch.origin)
-        if !isCrowded, !holdsBack(batch) { replica!.receiveLive(batch, &ledger) }
+        if !isCrowded, !holdsBack(batch) { replica!.receiveLive(batch, &journal) }
     }
 
     private func appended(_ what: Asked?, _ result: Appended) {
@@ -80,9 +80,9 @@ extension ClusterThread {
             } else {
                 appends.failed()
             }
-            carryOut(replica!.appended(result, at: nowMs, &ledger))
+            carryOut(replica!.appended(result, at: nowMs, &journal))
         case .membership(let membership, let request): changed(membership, request, result)
-        case .strong: carryOut(strong: strong.group.appended(result, &ledger))
+        case .strong: carryOut(strong: strong.group.appended(result, &journal))
         case nil, .end, .chain, .proposals, .members, .provision, .replicaCheck, .tidying: break
         }
     }
@@ -98,18 +98,18 @@ extension ClusterThread {
                 Batch(packed: message.payload).map { (sequence: message.sequence, batch: $0) }
             }
             if isWhole { unread.remove(origin) }
-            if ledger.next.membership[origin] == nil {
+            if journal.next.membership[origin] == nil {
                 // Nobody waits for the time of a removed member's wrong clock.
                 let referenceMs = stampMs
                 for place in batches.indices {
                     batches[place].batch.entries.removeAll { isFarAhead($0.stamp, of: referenceMs) }
                 }
-            } else if origin != ledger.next.origin,
+            } else if origin != journal.next.origin,
                 let end = batches.firstIndex(where: { isFarAhead($0.batch) })
             {
-                return replica!.read(Array(batches[..<end]), of: origin, at: nowMs, &ledger)
+                return replica!.read(Array(batches[..<end]), of: origin, at: nowMs, &journal)
             }
-            replica!.read(batches, of: origin, at: nowMs, &ledger)
+            replica!.read(batches, of: origin, at: nowMs, &journal)
             if !isWhole, let last = messages.last { readChain(of: origin, after: last.sequence) }
         case .members: haveRead(messages.last, isWhole: isWhole)
         case .proposals: haveRead(proposals: messages, isWhole: isWhole)
@@ -130,7 +130,7 @@ extension ClusterThread {
                 guard nowMs - gap.sinceMs >= Self.gapPatienceMs else { continue }
                 log.warn(
                     "missed changes come by a copy",
-                    ("addr", ledger.next.membership[origin]?.address ?? ""))
+                    ("addr", journal.next.membership[origin]?.address ?? ""))
                 askCopy(of: origin)
             }
             oldGaps[origin] = (mark, nowMs)

@@ -44,30 +44,30 @@ public struct EngineWatch: Sendable {
 extension ClusterThread {
     private static let watchEveryMs: Int64 = 3000
 
-    var isLeader: Bool { leader == ledger.next.membership[ledger.next.origin]?.engineName }
+    var isLeader: Bool { leader == journal.next.membership[journal.next.origin]?.engineName }
 
     /// Called once a second.
     func tendEngine() {
-        if let line = keeper?.tend(areOthersHealthy: survey.areAllHealthy) {
+        if let line = supervisor?.tend(areOthersHealthy: survey.areAllHealthy) {
             log.warn("engine", ("event", line))
         }
         guard let link else { return }
-        if let keeper { link.use([keeper.address]) }
+        if let supervisor { link.use([supervisor.address]) }
         guard nowMs >= watch.dueMs else { return }
         // If the engine is not connected yet, check it again soon.
         if isConnected { watch.dueMs = nowMs + Self.watchEveryMs }
-        if let keeper { watchOwn(keeper) } else { watchShared(link) }
+        if let supervisor { watchOwn(supervisor) } else { watchShared(link) }
     }
 
-    private func watchOwn(_ keeper: EngineKeeper) {
-        let health = keeper.health()
+    private func watchOwn(_ supervisor: EngineSupervisor) {
+        let health = supervisor.health()
         watch.isHealthy = health.isHealthy
         watch.memoryBytes = health.memoryBytes
         note(leader: health.leader)
         guard health.isHealthy else { return surveyOthers() }
         // A replaced engine has a new name, under which `CLUSTER FORGET` must remove it.
-        var membership = ledger.next.membership
-        if membership.renameEngine(of: ledger.next.origin, to: keeper.nodeName) {
+        var membership = journal.next.membership
+        if membership.renameEngine(of: journal.next.origin, to: supervisor.nodeName) {
             append(membership, for: nil)
         }
     }
@@ -77,11 +77,11 @@ extension ClusterThread {
         // data.
         guard others.count >= 2, !isConnected || alive.count == others.count else { return }
         let members = others.map { origin in
-            ledger.next.membership[origin].flatMap { Address($0.address) }.map {
+            journal.next.membership[origin].flatMap { Address($0.address) }.map {
                 MemberPort(member: $0, keys: keys)
             }
         }
-        let purpose = "health \(ledger.next.clusterID)"
+        let purpose = "health \(journal.next.clusterID)"
         survey.ask { members.allSatisfy { $0?.ask("engine health", answeredFor: purpose) == [1] } }
     }
 
@@ -92,7 +92,7 @@ extension ClusterThread {
             watch.trouble = trouble
             log.warn("engine", ("error", trouble))
         }
-        let first = ledger.next.membership.members.first { members.isAlive($0.origin, at: nowMs) }
+        let first = journal.next.membership.members.first { members.isAlive($0.origin, at: nowMs) }
         note(leader: isConnected ? first?.engineName ?? "" : "")
     }
 
@@ -100,7 +100,7 @@ extension ClusterThread {
         guard name != leader else { return }
         leader = name
         if !name.isEmpty { watch.leaderChanges += 1 }
-        let member = ledger.next.membership.members.first { $0.engineName == name }
+        let member = journal.next.membership.members.first { $0.engineName == name }
         log.info("leader", ("addr", member?.address ?? "none"))
     }
 }

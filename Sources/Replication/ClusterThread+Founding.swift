@@ -74,8 +74,9 @@ extension ClusterThread {
             return answer(request, .refused("\(settings.address) cannot: \(error)"))
         }
         var founder = settings
-        founder.address = ClusterDoor.reachable(settings.address, at: request.call.host)
-        founder.engineAddress = ClusterDoor.reachable(settings.engineAddress, at: request.call.host)
+        founder.address = ClusterBootstrap.reachable(settings.address, at: request.call.host)
+        founder.engineAddress = ClusterBootstrap.reachable(
+            settings.engineAddress, at: request.call.host)
         var me = Membership.Member(
             origin: 1, nodeID: founder.nodeID, address: founder.address,
             engineAddress: founder.engineAddress, engineName: JoinMessages.uniqueName())
@@ -109,11 +110,11 @@ extension ClusterThread {
         let id = JoinMessages.uniqueName()
         file.clusterID =
             settings.alone.map { ClusterID($0.clusterID).next(for: file.membership, tag: id) } ?? id
-        EngineKeeper.wipe(directory: settings.directory)
+        EngineSupervisor.wipe(directory: settings.directory)
         admissions.before = settings
         settings = founder
         settings.alone = nil
-        ledger = Ledger(file, shards: exchange.shardCount)
+        journal = ReplicaJournal(file, shards: exchange.shardCount)
         catchUp = .done
         takePart()
         admit(new, request)
@@ -124,7 +125,7 @@ extension ClusterThread {
         if admissions.isLastSurvivor { return goOnAlone() }
         guard replica != nil else { return }
         for (origin, dueMs) in admissions.awaited {
-            guard heard[origin] == nil, let member = ledger.next.membership[origin] else {
+            guard heard[origin] == nil, let member = journal.next.membership[origin] else {
                 admissions.awaited[origin] = nil
                 admissions.before = nil
                 continue
@@ -151,7 +152,7 @@ extension ClusterThread {
 
     private func goOnAlone() {
         admissions.isLastSurvivor = false
-        var file = ledger.next
+        var file = journal.next
         for origin in others { file.membership.remove(origin, at: wallMs) }
         file.clusterID = ClusterID(file.clusterID).next(for: file.membership, tag: "\(file.origin)")
         file.cursors = [:]
@@ -168,9 +169,9 @@ extension ClusterThread {
             answer(request, .wait("the cluster has ended"))
         }
         stopEngine()
-        EngineKeeper.wipe(directory: settings.directory)
+        EngineSupervisor.wipe(directory: settings.directory)
         exchange.view.withLock { $0 = nil }
-        if ledger.next.isNew || isClosed { exchange.sendAll(.open(after: ledger.next.reserved)) }
+        if journal.next.isNew || isClosed { exchange.sendAll(.open(after: journal.next.reserved)) }
         exchange.sendAll(.alone)
         standing = nil
         exchange.sendAll(.topology)

@@ -71,7 +71,7 @@ extension ClusterThread {
         if health.heldBack.insert(batch.origin).inserted {
             log.warn(
                 "changes from the future are held back",
-                ("addr", ledger.next.membership[batch.origin]?.address ?? ""),
+                ("addr", journal.next.membership[batch.origin]?.address ?? ""),
                 ("hint", "a clock is or was wrong: set it right, and wait or replace that node"))
         }
         return true
@@ -104,7 +104,7 @@ extension ClusterThread {
         guard health.others.updateValue(reported, forKey: origin) ?? .well != reported else {
             return
         }
-        let address = ("addr", ledger.next.membership[origin]?.address ?? "")
+        let address = ("addr", journal.next.membership[origin]?.address ?? "")
         let why: String
         switch reported {
         case .well: return log.info("member", address, ("status", "well"))
@@ -146,7 +146,7 @@ extension ClusterThread {
         health.hasNamedAbsent = true
         for origin in others where heard[origin] == nil && !alive.contains(origin) {
             exchange.sendAll(.silent(origin, sinceMs: wallMs - (nowMs - startedMs)))
-            if let member = ledger.next.membership[origin] { warnOfDeath(member) }
+            if let member = journal.next.membership[origin] { warnOfDeath(member) }
         }
     }
 

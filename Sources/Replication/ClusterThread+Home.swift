@@ -20,7 +20,7 @@ public struct ReceiptWait: Sendable {
     }
 }
 
-/// The cluster thread's part in moving the home (see `Home`) and in collecting acknowledgements. It
+/// The cluster thread's part in moving the home (see `WriteLease`) and in collecting acknowledgements. It
 /// exchanges notes with other members and sets barriers for the shards.
 extension ClusterThread {
     /// How long a node that has received no messages assumes that all members are alive.
@@ -48,7 +48,7 @@ extension ClusterThread {
         home.doubt(at: nowMs)
     }
 
-    var others: [Origin] { ledger.next.membership.origins.filter { $0 != ledger.next.origin } }
+    var others: [Origin] { journal.next.membership.origins.filter { $0 != journal.next.origin } }
 
     var living: Set<Origin> {
         Set(others.filter { nowMs < doubtUntilMs || members.isAlive($0, at: nowMs) })
@@ -89,12 +89,13 @@ extension ClusterThread {
 
     // MARK: Notes
 
-    func send(_ note: Note, to origin: Origin) {
-        link?.publish("h.\(origin)", note.packed(from: ledger.next.origin))
+    func send(_ note: PeerMessage, to origin: Origin) {
+        link?.publish("h.\(origin)", note.packed(from: journal.next.origin))
     }
 
-    func receiveNote(_ payload: [UInt8]) {
-        guard let (sender, note) = Note.unpack(payload), ledger.next.membership[sender] != nil
+    func receiveMessage(_ payload: [UInt8]) {
+        guard let (sender, note) = PeerMessage.unpack(payload),
+            journal.next.membership[sender] != nil
         else { return }
         noteAlive(sender)
         if let answer = home.receive(note, from: sender, at: nowMs) { send(answer, to: sender) }
@@ -117,14 +118,14 @@ extension ClusterThread {
         case .synced(let sequence): strong.synced[sender] = sequence
         case .regroup(let membership, let stamp): regroup(as: membership, after: stamp)
         case .askEnd(let id): sendEnd(id, to: sender)
-        case .end(let id, let mark): inquiries[id]?.mark = mark
+        case .end(let id, let mark): queries[id]?.mark = mark
         case .askSubscribers(let id, let table, let key):
             exchange.sendAll(.countSubscribers(table: table, key: key, id: id, asker: sender))
-        case .subscribers(let id, let count): inquiries[id]?.counts[sender] = Int(count)
+        case .subscribers(let id, let count): queries[id]?.counts[sender] = Int(count)
         case .askVersions(let id, let versions):
             guard !isClosed, !isCrowded else { return }
             setBarrier(.stored(versions)) { $0.send(.hasVersions(id: id), to: sender) }
-        case .hasVersions(let id): inquiries[id]?.counts[sender] = 1
+        case .hasVersions(let id): queries[id]?.counts[sender] = 1
         }
     }
 
@@ -162,9 +163,9 @@ extension ClusterThread {
         viewDueMs = 0
     }
 
-    private func outlook(_ replica: Replica, isSick: Bool) -> Home.Outlook {
+    private func outlook(_ replica: Replica, isSick: Bool) -> WriteLease.Outlook {
         let healthy = healthy
-        var outlook = Home.Outlook(
+        var outlook = WriteLease.Outlook(
             living: healthy, marks: replica.marks, isCaughtUp: replica.isCaughtUp(with: healthy))
         outlook.hasUnchainedWrites = hasUnchainedWrites
         outlook.isSick = isSick
@@ -182,7 +183,7 @@ extension ClusterThread {
         return outlook
     }
 
-    private func carryOut(_ output: Home.Output) {
+    private func carryOut(_ output: WriteLease.Output) {
         switch output {
         case .send(let note, let origin): send(note, to: origin)
         case .arrive(let hasMajority, let afterMs):
@@ -195,7 +196,7 @@ extension ClusterThread {
         case .overtaken: exchange.sendAll(.overtaken)
         case .passedOver(let origin):
             log.warn(
-                "member passed over", ("addr", ledger.next.membership[origin]?.address ?? ""),
+                "member passed over", ("addr", journal.next.membership[origin]?.address ?? ""),
                 (
                     "hint",
                     "it does not hand over its changes: those that WAIT did not confirm may be lost"

@@ -41,7 +41,7 @@ extension ClusterThread {
         }
         if let nonce = keys.open(sealed, for: "engine health") {
             let isHealthy = watch.isHealthy && isConnected
-            return reply([isHealthy ? 1 : 0], for: "health \(ledger.next.clusterID)", nonce)
+            return reply([isHealthy ? 1 : 0], for: "health \(journal.next.clusterID)", nonce)
         }
         if let text = keys.open(sealed, for: "roll call"),
             let question = RollCall(packed: Array(text.dropFirst(JoinMessages.nonceBytes)))
@@ -90,25 +90,25 @@ extension ClusterThread {
         if calls.startMs != nil {
             return answer(request, .wait("\(settings.address) waits for the other members"))
         }
-        if replica == nil, ledger.next.origin > 0 {
+        if replica == nil, journal.next.origin > 0 {
             return answer(request, .refused("\(settings.address) was removed from its cluster"))
         }
         guard replica != nil else { return found(with: request) }
         // The answer to an earlier attempt may have been lost.
-        for member in ledger.next.membership.members
+        for member in journal.next.membership.members
         where member.engineName == request.member.engineName {
             return admit(member, request)
         }
         guard hasMajority else {
             return answer(request, .wait(whyMembersCannotChange(for: request)))
         }
-        guard isConnected, providedFor > 0 || ledger.next.membersSequence > 0 else {
+        guard isConnected, providedFor > 0 || journal.next.membersSequence > 0 else {
             return answer(request, .wait("the cluster's engine has no leader yet"))
         }
-        guard regrouping == nil, !ledger.next.isRegrouping else {
+        guard regrouping == nil, !journal.next.isRegrouping else {
             return answer(request, .wait("the members regroup after CLUSTER FORGET with FORCE"))
         }
-        var membership = ledger.next.membership
+        var membership = journal.next.membership
         // Remove a dead engine before the new one joins. If both counted and the new one failed,
         // the group could lose its majority for good.
         let former = membership.members.first { $0.address == request.member.address }
@@ -116,10 +116,10 @@ extension ClusterThread {
             return answer(request, .wait("a living member has the address \(former.address)"))
         }
         let alive = membership.members.filter { members.isAlive($0.origin, at: nowMs) }
-        if keeper != nil, !alive.allSatisfy({ request.met.contains($0.engineAddress) }) {
-            return answer(request, .meet(clusterID: ledger.next.clusterID, alive))
+        if supervisor != nil, !alive.allSatisfy({ request.met.contains($0.engineAddress) }) {
+            return answer(request, .meet(clusterID: journal.next.clusterID, alive))
         }
-        if former != nil || (keeper != nil && !removals.isEmpty) {
+        if former != nil || (supervisor != nil && !removals.isEmpty) {
             if let former {
                 membership.remove(former.origin, at: wallMs)
                 append(membership, for: nil)
@@ -134,11 +134,11 @@ extension ClusterThread {
 
     func admit(_ member: Membership.Member, _ request: JoinRequest) {
         var file = ClusterFile()
-        file.clusterID = ledger.next.clusterID
+        file.clusterID = journal.next.clusterID
         file.origin = member.origin
-        file.signingKey = ledger.next.signingKey
-        file.membership = ledger.next.membership
-        file.membersSequence = ledger.next.membersSequence
+        file.signingKey = journal.next.signingKey
+        file.membership = journal.next.membership
+        file.membersSequence = journal.next.membersSequence
         heard[member.origin] = nil
         admissions.awaited[member.origin] = nowMs + Self.firstWordMs
         log.info("member joins", ("addr", member.address), ("origin", Int(member.origin)))
@@ -149,12 +149,12 @@ extension ClusterThread {
 
     func readMembers() {
         link?.read(
-            "s.members", after: ledger.next.membersSequence, ticket: ticket(for: .members))
+            "s.members", after: journal.next.membersSequence, ticket: ticket(for: .members))
     }
 
     func append(_ membership: Membership, for request: JoinRequest?) {
         link?.append(
-            "s.members", membership.packed, expecting: ledger.next.membersSequence,
+            "s.members", membership.packed, expecting: journal.next.membersSequence,
             ticket: ticket(for: .membership(membership, request)))
     }
 
@@ -164,7 +164,7 @@ extension ClusterThread {
         }
         // If no membership document exists yet, the member with the lowest origin writes the first
         // one.
-        let file = ledger.next
+        let file = journal.next
         if isWhole, file.membersSequence == 0, providedFor > 0,
             file.membership.origins.min() == file.origin
         {
@@ -189,7 +189,7 @@ extension ClusterThread {
             return "the engines elect a leader, or another node joins at the same time"
         }
         let dead = Set(others).subtracting(living).sorted().compactMap {
-            ledger.next.membership[$0]
+            journal.next.membership[$0]
         }
         let force = "send CLUSTER FORGET \(dead.first?.nodeID ?? "id") FORCE to \(settings.address)"
         // The member whose address the new node has will not start again.
@@ -202,7 +202,7 @@ extension ClusterThread {
     /// Removes a member that is gone for good. Called repeatedly, because the engine may have no
     /// leader yet.
     func forgetMembers() {
-        var membership = ledger.next.membership
+        var membership = journal.next.membership
         forgotten.removeAll { membership[$0] == nil || members.isAlive($0, at: nowMs) }
         guard isConnected, let origin = forgotten.first else { return }
         membership.remove(origin, at: wallMs)
@@ -212,11 +212,11 @@ extension ClusterThread {
     /// The engine of a removed member counts for majorities until it is removed, too.
     func removeEngines() {
         // Without a leader the call would hold up this thread for seconds.
-        guard isConnected, !leader.isEmpty, !removals.contains(leader), let keeper,
+        guard isConnected, !leader.isEmpty, !removals.contains(leader), let supervisor,
             let name = removals.first
         else { return }
         do throws(EngineFailure) {
-            try keeper.remove(nodeName: name)
+            try supervisor.remove(nodeName: name)
             removals.removeFirst()
         } catch {
             log.debug("engine not removed", ("name", name), ("error", error.description))
@@ -225,37 +225,37 @@ extension ClusterThread {
 
     /// Applies a newer version of the membership document.
     func adopt(_ membership: Membership, _ sequence: UInt64) {
-        guard replica != nil, sequence > ledger.next.membersSequence else { return }
-        guard membership[ledger.next.origin] != nil else { return leave(.removed) }
-        let gone = ledger.next.membership.members.filter { membership[$0.origin] == nil }
+        guard replica != nil, sequence > journal.next.membersSequence else { return }
+        guard membership[journal.next.origin] != nil else { return leave(.removed) }
+        let gone = journal.next.membership.members.filter { membership[$0.origin] == nil }
         removals += gone.map(\.engineName)
-        let before = Set(ledger.next.membership.origins)
+        let before = Set(journal.next.membership.origins)
         let now = Set(membership.origins)
-        ledger.next.membersSequence = sequence
-        ledger.next.membership = withKnownAddresses(membership)
+        journal.next.membersSequence = sequence
+        journal.next.membership = withKnownAddresses(membership)
         for origin in now.subtracting(before).sorted() {
             replica!.add(origin)
             members.add(origin, at: nowMs)
             log.info("member", ("addr", membership[origin]?.address ?? ""), ("status", "joined"))
         }
         for origin in before.subtracting(now).sorted() {
-            replica!.forget(origin, &ledger)
+            replica!.forget(origin, &journal)
             members.remove(origin)
             alive.remove(origin)
             receipts[origin] = nil
             log.info("member", ("origin", Int(origin)), ("status", "removed"))
         }
-        keeper?.change(routes: routes)
+        supervisor?.change(routes: routes)
         if now != before { provideDueMs = 0 }
     }
 
     /// Gives the streams one replica per member, up to five. Normally the first live member does
     /// this.
     func provideStreams() {
-        let count = ledger.next.membership.members.count
+        let count = journal.next.membership.members.count
         guard isConnected, providedFor != count, nowMs >= provideDueMs,
-            ledger.next.membership.origins.first(where: { members.isAlive($0, at: nowMs) })
-                == ledger.next.origin || nowMs - startedMs > 5000
+            journal.next.membership.origins.first(where: { members.isAlive($0, at: nowMs) })
+                == journal.next.origin || nowMs - startedMs > 5000
         else { return }
         provideDueMs = nowMs + 1000
         link?.provide(streamsFor: count, ticket: ticket(for: .provision(members: count)))
@@ -274,23 +274,23 @@ extension ClusterThread {
                 ("hint", "start or forget the dead members before you stop another one"))
         }
         // A cluster of two cannot survive a loss, and members beyond `replicasMax` hold no replica.
-        let count = ledger.next.membership.members.count
-        guard let keeper, (3...EngineLink.replicasMax).contains(count) else {
+        let count = journal.next.membership.members.count
+        guard let supervisor, (3...EngineLink.replicasMax).contains(count) else {
             awaitsReplicasUntilMs = 0
             return
         }
         guard isConnected else { return }
         for case .replicaCheck in asked.values { return }
-        link?.checkReplicas(on: keeper.nodeName, ticket: ticket(for: .replicaCheck))
+        link?.checkReplicas(on: supervisor.nodeName, ticket: ticket(for: .replicaCheck))
     }
 
     // MARK: The published view
 
     func publishView() {
-        guard ledger.next.origin > 0 else { return }
+        guard journal.next.origin > 0 else { return }
         var view = ClusterView()
-        for member in ledger.next.membership.members {
-            let isMe = member.origin == ledger.next.origin
+        for member in journal.next.membership.members {
+            let isMe = member.origin == journal.next.origin
             let isAlive = members.isAlive(member.origin, at: nowMs)
             if !isMe, isAlive != alive.contains(member.origin) {
                 if isAlive { alive.insert(member.origin) } else { alive.remove(member.origin) }
@@ -313,7 +313,7 @@ extension ClusterThread {
         // Wait for a message from every member. After a timeout, silent members count as dead.
         // Each slow turn extends `doubtUntilMs`, so a busy machine needs a fixed deadline too.
         let hasHeardAll =
-            alive.count + 1 >= ledger.next.membership.members.count
+            alive.count + 1 >= journal.next.membership.members.count
             || nowMs >= min(doubtUntilMs, startedMs + 2 * Self.doubtMs)
         if replica != nil { warn(hasHeardAll: hasHeardAll) }
         let isMinority = needsMajority && 2 * (alive.count + 1) < view.nodes.count
@@ -341,7 +341,7 @@ extension ClusterThread {
         view.hasEngine = isConnected
         view.engine = watch
         view.unstored = replica?.outbox.count ?? 0
-        view.merged = ledger.mergedCount
+        view.merged = journal.mergedCount
         view.appends = appends
         view.sent = sentCount
         view.sentBytes = sentBytes

@@ -24,19 +24,19 @@ extension ClusterThread {
     private static let announceEveryMs: Int64 = 200
 
     func regroup(without gone: [Origin]) {
-        guard ledger.next.origin > 0, standing != .removed else { return }
+        guard journal.next.origin > 0, standing != .removed else { return }
         if replica == nil {
             // The engine may have strong writes that the shards lack.
             takePart()
             standing = standing ?? .unconfirmed
         }
-        var membership = ledger.next.membership
+        var membership = journal.next.membership
         for origin in gone { membership.remove(origin, at: wallMs) }
-        regroup(as: membership, after: ledger.next.agreedStamp)
+        regroup(as: membership, after: journal.next.agreedStamp)
     }
 
     func regroup(as membership: Membership, after stamp: Stamp) {
-        guard replica != nil, membership[ledger.next.origin] != nil else { return }
+        guard replica != nil, membership[journal.next.origin] != nil else { return }
         var plan =
             regrouping
             ?? Regrouping(membership: membership, stamp: stamp, dueMs: nowMs + Self.regroupMs)
@@ -46,13 +46,13 @@ extension ClusterThread {
 
     func tendRegrouping() {
         // Once the replica is settled, every survivor has sent all its records.
-        if ledger.next.isRegrouping, replica?.isSettled == true {
-            ledger.next.isRegrouping = false
+        if journal.next.isRegrouping, replica?.isSettled == true {
+            journal.next.isRegrouping = false
             log.info("regrouped", ("members", others.count + 1))
         }
         guard let plan = regrouping, nowMs >= plan.repeatMs else { return }
         regrouping?.repeatMs = nowMs + Self.announceEveryMs
-        let stamp = max(plan.stamp, ledger.next.agreedStamp)
+        let stamp = max(plan.stamp, journal.next.agreedStamp)
         if nowMs >= plan.dueMs {
             guard plan.membership.members.count == 1 else {
                 return refound(plan.membership, after: stamp)
@@ -66,11 +66,11 @@ extension ClusterThread {
         flush()
         link = nil
         isConnected = false
-        keeper?.stop()
-        keeper?.wipe()
-        let file = ledger.next.regrouped(as: membership, after: stamp)
+        supervisor?.stop()
+        supervisor?.wipe()
+        let file = journal.next.regrouped(as: membership, after: stamp)
         guard save(file) else { return }
-        ledger = Ledger(file, shards: exchange.shardCount)
+        journal = ReplicaJournal(file, shards: exchange.shardCount)
         regrouping = nil
         for number in walks.keys { exchange.sendAll(.endWalk(number: number)) }
         exchange.sendAll(.verdict(isAgreed: false))

@@ -40,7 +40,7 @@ extension ClusterThread {
 
     /// Called when the thread of a member starts.
     func beginRollCall() {
-        let file = ledger.next
+        let file = journal.next
         // A node that has just joined has no past.
         guard file.epoch > 0 else { return takePart() }
         standing = .starting
@@ -51,7 +51,7 @@ extension ClusterThread {
 
     func takePart() {
         calls.startMs = nil
-        ledger.next.lock = lockIdentity
+        journal.next.lock = lockIdentity
         standing = nil
         begin()
     }
@@ -74,10 +74,10 @@ extension ClusterThread {
         }
         if nowMs >= calls.dueMs {
             calls.dueMs = nowMs + Self.callEveryMs
-            let silent = ledger.next.membership.members
+            let silent = journal.next.membership.members
                 .filter { !members.isAlive($0.origin, at: nowMs) }.map(\.address)
             if !silent.isEmpty { (silent + [settings.join].compactMap { $0 }).forEach(call) }
-            var membership = ledger.next.membership
+            var membership = journal.next.membership
             if isConnected, let me = ownCall?.sender, membership.move(me) {
                 membership.number += 1
                 append(membership, for: nil)
@@ -110,7 +110,7 @@ extension ClusterThread {
 
     /// What this node says of itself; nil if it never belonged to a cluster.
     private var ownCall: RollCall? {
-        let file = settings.alone ?? ledger.next
+        let file = settings.alone ?? journal.next
         guard var me = file.membership[file.origin] else { return nil }
         (me.address, me.engineAddress) = (settings.address, settings.engineAddress)
         return RollCall(
@@ -128,7 +128,7 @@ extension ClusterThread {
                 let said = port.ask("roll call", saying: question, answeredFor: "roll call")
                 var reply = RollCalls.Reply(address: address)
                 reply.answer = said.flatMap { RollCall(packed: $0.answer) }
-                reply.host = said?.local.map(ClusterDoor.host)
+                reply.host = said?.local.map(ClusterBootstrap.host)
                 reply.aheadMs = (reply.answer?.wallMs ?? 0) - Int64(Clock.wallMs())
                 replies.list.withLock { $0.append(reply) }
                 exchange.wakeThread()
@@ -145,7 +145,7 @@ extension ClusterThread {
             return
         }
         let verdict = ownCall.judge(
-            answer, members: ledger.next.membership.origins, isRegrouping: regrouping != nil)
+            answer, members: journal.next.membership.origins, isRegrouping: regrouping != nil)
         switch verdict {
         case .unrelated: break
         case .copy: leave(.copy, member: reply.address)
@@ -169,27 +169,27 @@ extension ClusterThread {
     }
 
     private func seen(of member: Membership.Member) -> RollCall.Progress? {
-        guard ledger.next.membership[member.origin]?.isSame(as: member) == true else { return nil }
-        let cursor = ledger.next.cursors[member.origin] ?? Cluster.Cursor()
+        guard journal.next.membership[member.origin]?.isSame(as: member) == true else { return nil }
+        let cursor = journal.next.cursors[member.origin] ?? Cluster.Cursor()
         return RollCall.Progress(epoch: cursor.reached.epoch, claim: cursor.claim)
     }
 
     // MARK: Addresses
 
     private func learnAddresses(from call: RollCall, ownHost: String?) {
-        guard call.clusterID == ledger.next.clusterID, call.sender.origin != ledger.next.origin,
+        guard call.clusterID == journal.next.clusterID, call.sender.origin != journal.next.origin,
             seen(of: call.sender)?.exceeds(call.progress) == false
         else { return }
         if settings.seeksHost, let ownHost, !ownHost.isEmpty {
             settings.seeksHost = false
-            settings.address = ClusterDoor.moved(settings.address, to: ownHost)
-            settings.engineAddress = ClusterDoor.moved(settings.engineAddress, to: ownHost)
+            settings.address = ClusterBootstrap.moved(settings.address, to: ownHost)
+            settings.engineAddress = ClusterBootstrap.moved(settings.engineAddress, to: ownHost)
         }
-        if ledger.next.membership.move(call.sender) {
+        if journal.next.membership.move(call.sender) {
             calls.moved[call.sender.origin] = call.sender
             log.info("member", ("addr", call.sender.address), ("status", "moved"))
         }
-        keeper?.change(routes: routes, advertise: settings.engineAddress)
+        supervisor?.change(routes: routes, advertise: settings.engineAddress)
     }
 
     /// The document with the addresses that it still lacks. A former address would end a route.
@@ -211,12 +211,12 @@ extension ClusterThread {
     /// Stops this node for good, because no member would accept its writes.
     func leave(_ why: Departure, member: String? = nil) {
         let living = others.first { members.isAlive($0, at: nowMs) } ?? others.first
-        let address = member ?? living.flatMap { ledger.next.membership[$0]?.address } ?? "MEMBER"
+        let address = member ?? living.flatMap { journal.next.membership[$0]?.address } ?? "MEMBER"
         let cure =
             "to join again, start the node with an empty --dir and a member's address: "
             + "needletail \(settings.address) \(address) --dir EMPTY"
         log.error("\(why.rawValue)", ("hint", cure))
-        var file = ledger.written
+        var file = journal.written
         file.refusal = "\(why.rawValue); \(cure)"
         save(file)
         quit()
@@ -235,14 +235,14 @@ extension ClusterThread {
         replica = nil
         link = nil
         isConnected = false
-        keeper?.stop()
-        keeper = nil
+        supervisor?.stop()
+        supervisor = nil
     }
 
     @discardableResult
     func save(_ file: ClusterFile) -> Bool {
         do throws(SystemError) {
-            try ledger.write(file, settings.directory)
+            try journal.write(file, settings.directory)
             return true
         } catch {
             log.error("cluster file", ("error", "\(error)"))

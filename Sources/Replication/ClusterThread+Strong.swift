@@ -23,7 +23,7 @@ public struct StrongLog {
     public static let proposalBytesMax = Keyspace.sharedValueBytesMax + (1 << 20)
 
     var group = Group(0, epoch: 0)
-    var turns = Turns()
+    var turns = AppendOrder()
     var round: Round?
     /// The shards with requests that are not in a draft yet.
     var wanting: Set<Int> = []
@@ -51,7 +51,7 @@ extension ClusterThread {
     private static let untrimmedBytesMax = 1 << 30
 
     func beginStrong() {
-        strong = StrongLog(group: .init(ledger.next.origin, epoch: ledger.next.epoch))
+        strong = StrongLog(group: .init(journal.next.origin, epoch: journal.next.epoch))
         strong.wanting = Set(0..<exchange.shardCount)
     }
 
@@ -60,14 +60,14 @@ extension ClusterThread {
     func tendStrong() {
         guard replica?.isNew == false, isConnected else { return }
         // The members wait for different times, so that usually one of them appends.
-        let rank = ledger.next.membership.members.firstIndex { $0.origin == ledger.next.origin }
+        let rank = journal.next.membership.members.firstIndex { $0.origin == journal.next.origin }
         let isIdle = nowMs - strong.lastMessageMs >= Self.idleMs + 200 * Int64(rank ?? 0)
         if strong.waitingSince == nil, isIdle || !strong.wanting.isEmpty {
-            strong.waitingSince = ledger.sequence
+            strong.waitingSince = journal.sequence
             strong.group.submit((), ticket: 0)
         }
         var group = strong.group
-        let outputs = group.tick(at: nowMs, ledger) { _ in decide() }
+        let outputs = group.tick(at: nowMs, journal) { _ in decide() }
         strong.group = group
         carryOut(strong: outputs)
     }
@@ -75,7 +75,7 @@ extension ClusterThread {
     /// Combines the shards' drafts into one proposal. nil: the drafts for the current records are
     /// not ready yet.
     private func decide() -> StrongLog.Group.Decision? {
-        guard let round = strong.round, round.sequence == ledger.sequence else {
+        guard let round = strong.round, round.sequence == journal.sequence else {
             beginRound()
             return nil
         }
@@ -96,8 +96,8 @@ extension ClusterThread {
         }
         // The last entry carries only a stamp. All later strong writes have greater stamps.
         var clock = HybridClock(
-            origin: ledger.next.origin,
-            last: entries.reduce(ledger.next.agreedStamp) { max($0, $1.stamp) })
+            origin: journal.next.origin,
+            last: entries.reduce(journal.next.agreedStamp) { max($0, $1.stamp) })
         entries.append(Entry(key: [], value: [], stamp: clock.next(at: wallMs)))
         return .init(entries: entries, answers: [shards])
     }
@@ -106,21 +106,21 @@ extension ClusterThread {
         // Without a majority, start no round. Clients can then get a definite error: nothing was
         // changed.
         guard let since = strong.waitingSince, hasMajority, !clock.isFar,
-            regrouping == nil, !ledger.next.isRegrouping,
+            regrouping == nil, !journal.next.isRegrouping,
             strong.round.map({ $0.drafts.count == exchange.shardCount }) ?? true
         else { return }
-        let isTurn = strong.turns.isTurn(of: ledger.next.origin, since: since, at: nowMs)
-        if !isTurn || since < ledger.sequence, strong.claimedAt != ledger.sequence {
-            strong.claimedAt = ledger.sequence
+        let isTurn = strong.turns.isTurn(of: journal.next.origin, since: since, at: nowMs)
+        if !isTurn || since < journal.sequence, strong.claimedAt != journal.sequence {
+            strong.claimedAt = journal.sequence
             for origin in others { send(.claimTurn(since: since), to: origin) }
         }
         guard isTurn else { return }
         flush()
         lastTicket += 1
-        strong.round = StrongLog.Round(number: lastTicket, sequence: ledger.sequence)
+        strong.round = StrongLog.Round(number: lastTicket, sequence: journal.sequence)
         exchange.sendAll(
             .draft(
-                number: lastTicket, after: ledger.next.agreedStamp,
+                number: lastTicket, after: journal.next.agreedStamp,
                 replicas: min(others.count + 1, EngineLink.replicasMax) / 2))
     }
 
@@ -147,7 +147,7 @@ extension ClusterThread {
                     exchange.sendAll(.verdict(isAgreed: false))
                     continue
                 }
-                exchange.agreedStamp.store(ledger.next.agreedStamp.rawValue, ordering: .releasing)
+                exchange.agreedStamp.store(journal.next.agreedStamp.rawValue, ordering: .releasing)
                 for shard in shards { exchange.send(.verdict(isAgreed: true), to: shard) }
             }
         }
@@ -162,14 +162,15 @@ extension ClusterThread {
         strong.lastMessageMs = nowMs
         strong.turns.appended(by: proposal.id.origin, sequence: message.sequence)
         carryOut(
-            strong: strong.group.take(proposal, message.sequence, after: message.previous, &ledger))
+            strong: strong.group.take(proposal, message.sequence, after: message.previous, &journal)
+        )
     }
 
     private func readStrong() {
         // Keep only one read in flight. Under load, every live message would start another.
         guard !asked.values.contains(where: { if case .proposals = $0 { true } else { false } })
         else { return }
-        link?.read(StrongLog.subject, after: ledger.sequence, ticket: ticket(for: .proposals))
+        link?.read(StrongLog.subject, after: journal.sequence, ticket: ticket(for: .proposals))
     }
 
     func haveRead(proposals messages: [Stored], isWhole: Bool) {
@@ -179,30 +180,30 @@ extension ClusterThread {
             }
         }
         guard takesProposals, !proposals.isEmpty else { return }
-        let before = ledger.sequence
-        carryOut(strong: strong.group.read(proposals, &ledger))
-        if !isWhole, ledger.sequence > before { readStrong() }
+        let before = journal.sequence
+        carryOut(strong: strong.group.read(proposals, &journal))
+        if !isWhole, journal.sequence > before { readStrong() }
     }
 
     /// Called once a second. Reads the log if no message has arrived lately, which works without a
     /// majority. Trims the log if it has grown large.
     func maintainStrong() {
         if takesProposals, nowMs - strong.lastMessageMs > 2 * Self.idleMs { readStrong() }
-        let own = ledger.written.agreedSequence
+        let own = journal.written.agreedSequence
         for origin in others { send(.synced(sequence: own), to: origin) }
-        guard ledger.untrimmedBytes >= Self.trimEveryBytes,
+        guard journal.untrimmedBytes >= Self.trimEveryBytes,
             let sequence = Trim.before(
                 synced: [own] + living.map { strong.synced[$0] ?? 0 }, members: others.count + 1,
-                waitsForAll: ledger.untrimmedBytes < Self.untrimmedBytesMax),
-            sequence >= ledger.trimmableSequence
+                waitsForAll: journal.untrimmedBytes < Self.untrimmedBytesMax),
+            sequence >= journal.trimmableSequence
         else { return }
-        ledger.untrimmedBytes = 0
+        journal.untrimmedBytes = 0
         log.info("strong log trimmed", ("before", Int(sequence)))
         link?.trim(StrongLog.subject, before: sequence, ticket: ticket(for: .tidying))
     }
 }
 
-extension Ledger: GroupRecords {
+extension ReplicaJournal: GroupRecords {
     var sequence: UInt64 { next.agreedSequence }
 
     mutating func apply(_ proposal: Proposal, sequence: UInt64) {

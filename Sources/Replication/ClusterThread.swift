@@ -41,11 +41,11 @@ final class ClusterThread {
     let log: Logger
     let keys: ClusterKeys
 
-    var ledger: Ledger
+    var journal: ReplicaJournal
     /// nil while the node is still alone and another node is asking to join it.
     var replica: Replica?
     var members: Cluster.Members
-    var keeper: EngineKeeper?
+    var supervisor: EngineSupervisor?
     var link: EngineLink?
     var isConnected = false
 
@@ -112,7 +112,7 @@ final class ClusterThread {
     var inbox = ""
 
     // The state of the home protocol and of acknowledgements.
-    var home = Home(0, silenceMs: 0, firstTicket: 0, at: 0)
+    var home = WriteLease(0, silenceMs: 0, firstTicket: 0, at: 0)
     var takesMinorityWrites = false
     var relayingSinceMs: Int64?
     /// The members whose last changes this node has not seen since its start.
@@ -130,7 +130,7 @@ final class ClusterThread {
     /// A mark is nil until the chain has all writes that its client waits for.
     var receiptWaits: [(wait: ReceiptWait, mark: Mark?, endMs: Int64)] = []
     var checkDueMs: Int64 = 0
-    var inquiries: [UInt64: Inquiry] = [:]
+    var queries: [UInt64: PeerQuery] = [:]
 
     var strong = StrongLog()
 
@@ -156,7 +156,7 @@ final class ClusterThread {
     var startedMs: Int64 = 0
     var sentCount: UInt64 = 0
     var sentBytes: UInt64 = 0
-    var appends = AppendFigures()
+    var appends = AppendMetrics()
     /// During shutdown, the deadline for the last changes to reach the engine.
     private var endMs: Int64?
 
@@ -175,7 +175,7 @@ final class ClusterThread {
         self.exchange = exchange
         self.log = log
         self.keys = keys
-        ledger = Ledger(file ?? ClusterFile(), shards: exchange.shardCount)
+        journal = ReplicaJournal(file ?? ClusterFile(), shards: exchange.shardCount)
         members = Cluster.Members(file?.origin ?? 0, silenceMaxMs: settings.silenceMaxMs)
     }
 
@@ -185,7 +185,7 @@ final class ClusterThread {
         startedMs = nowMs
         takesMinorityWrites = settings.takesMinorityWrites()
         health.block = .starting
-        if ledger.next.origin > 0 { beginRollCall() }
+        if journal.next.origin > 0 { beginRollCall() }
         while !hasEnded, !admissions.isOver {
             var events: [EngineEvent] = []
             if let link {
@@ -194,7 +194,7 @@ final class ClusterThread {
             } else {
                 var descriptor = pollfd(
                     fd: exchange.waker.descriptor, events: Int16(POLLIN), revents: 0)
-                _ = unsafe poll(&descriptor, 1, ledger.next.origin > 0 ? 100 : 1000)
+                _ = unsafe poll(&descriptor, 1, journal.next.origin > 0 ? 100 : 1000)
             }
             readClocks()
             noticeStall()
@@ -229,8 +229,8 @@ final class ClusterThread {
 
     /// Starts taking part in the cluster recorded in the ledger.
     func begin() {
-        let file = ledger.next
-        home = Home(
+        let file = journal.next
+        home = WriteLease(
             file.origin, silenceMs: settings.silenceMaxMs,
             firstTicket: UInt64(max(0, wallMs)) << 10, at: nowMs)
         isClosed = file.isNew
@@ -240,7 +240,7 @@ final class ClusterThread {
 
     /// Begins an epoch and starts the engine.
     func enter() {
-        let file = ledger.next
+        let file = journal.next
         guard beginEpoch() else { return }
         beginStrong()
         members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)
@@ -257,15 +257,15 @@ final class ClusterThread {
     /// False: the node stops. The next start would take its directory for an outdated copy, if the
     /// members had seen an epoch that is not on its disk.
     private func beginEpoch() -> Bool {
-        ledger.next.epoch += 1
+        journal.next.epoch += 1
         do throws(SystemError) {
-            try ledger.writeEpoch(settings.directory)
+            try journal.writeEpoch(settings.directory)
         } catch {
             log.error("cluster file", ("error", "\(error)"))
             quit()
             return false
         }
-        let file = ledger.next
+        let file = journal.next
         let found = file.recovered
         replica = Replica(
             file.origin, epoch: file.epoch, members: file.membership.origins, from: found)
@@ -284,7 +284,7 @@ final class ClusterThread {
             exchange.send(.endWalk(number: number), to: min(walk.shard, exchange.shardCount - 1))
             walks[number] = nil
         }
-        ledger.next.last = replica!.end
+        journal.next.last = replica!.end
         guard beginEpoch() else { return }
         isHoldingBack = true
         hasDroppedOutbox = true
@@ -296,7 +296,7 @@ final class ClusterThread {
 
     func startEngine() {
         do throws(EngineFailure) {
-            let file = ledger.next
+            let file = journal.next
             let link = try makeLink(file)
             link.subscribe("l.*")
             link.subscribe("c.*")
@@ -319,20 +319,20 @@ final class ClusterThread {
             return EngineLink(addresses, clusterID: file.clusterID, isShared: true)
         case .own(let path):
             let binary = try EngineBinary.find(path, directory: settings.directory)
-            let keeper = EngineKeeper(
-                EngineKeeper.Settings(
+            let supervisor = EngineSupervisor(
+                EngineSupervisor.Settings(
                     binary: binary, directory: settings.directory, nodeName: me.engineName,
                     clusterID: file.clusterID, keys: keys, listen: settings.engineListen,
                     advertise: settings.engineAddress, routes: routes))
-            try keeper.start()
-            self.keeper = keeper
-            return EngineLink([keeper.address], clusterID: file.clusterID)
+            try supervisor.start()
+            self.supervisor = supervisor
+            return EngineLink([supervisor.address], clusterID: file.clusterID)
         }
     }
 
     /// The other members' engines.
     var routes: [String] {
-        ledger.next.membership.members.filter { $0.origin != ledger.next.origin }
+        journal.next.membership.members.filter { $0.origin != journal.next.origin }
             .map(\.engineAddress)
     }
 
@@ -347,12 +347,12 @@ final class ClusterThread {
             // Remote changes since the last sync are no longer merged. The engine still stores
             // them.
             do throws(SystemError) {
-                try ledger.writeEnd(replica!.end, settings.directory)
+                try journal.writeEnd(replica!.end, settings.directory)
             } catch {
                 log.error("cluster file", ("error", "\(error)"))
             }
         }
-        keeper?.stop()
+        supervisor?.stop()
     }
 
     // MARK: A turn
@@ -362,12 +362,12 @@ final class ClusterThread {
         if replica?.outboxBytes ?? 0 > Self.outboxBytesMax { letGoOfOutbox() }
         if replica != nil {
             tendStrong()
-            carryOut(replica!.tick(at: nowMs, &ledger))
+            carryOut(replica!.tick(at: nowMs, &journal))
             flush()
             if isRepeatDue, replica!.isFenced {
                 isRepeatDue = false
                 isHoldingBack = false
-                let file = ledger.next
+                let file = journal.next
                 walk(.repeating, after: file.storedStamp, origin: file.origin)
             }
             continueWalks()
@@ -378,7 +378,7 @@ final class ClusterThread {
         sendHealth()
         tendHome()
         tendReceipts()
-        tendInquiries()
+        tendQueries()
         if nowMs >= tendDueMs {
             tendDueMs = nowMs + 1000
             tendEngine()
@@ -408,22 +408,22 @@ final class ClusterThread {
 
     /// Sends the shards the records that they must merge.
     func flush() {
-        if ledger.isEpochNew {
+        if journal.isEpochNew {
             do throws(SystemError) {
-                try ledger.writeEpochs(settings.directory)
+                try journal.writeEpochs(settings.directory)
             } catch {
                 log.error("cluster file", ("error", "\(error)"))
             }
         }
-        if ledger.hasMerges {
-            for (shard, entries) in ledger.takeMerges().enumerated() where !entries.isEmpty {
+        if journal.hasMerges {
+            for (shard, entries) in journal.takeMerges().enumerated() where !entries.isEmpty {
                 exchange.mergingBytes.add(
                     entries.reduce(0) { $0 + $1.value.count }, ordering: .relaxed)
                 exchange.send(.merge(entries), to: shard)
             }
         }
-        if let horizon = ledger.horizon {
-            ledger.horizon = nil
+        if let horizon = journal.horizon {
+            journal.horizon = nil
             exchange.sendAll(.dropTombstones(upTo: horizon))
         }
     }
@@ -451,15 +451,15 @@ final class ClusterThread {
         case .disk(let shard, isFull: true): health.fullShards.insert(shard)
         case .disk(let shard, isFull: false): health.fullShards.remove(shard)
         case .wantReceipts(let wait): begin(wait)
-        case .inquire(let inquiry): begin(inquiry)
-        case .sendNote(let note, let origin): send(note, to: origin)
+        case .askPeers(let query): begin(query)
+        case .sendMessage(let note, let origin): send(note, to: origin)
         case .published(let channel, let message, let isSharded):
             var packer = Packer()
             packer.put(Batch.format)
             packer.put(channel)
             packer.put(message)
             packer.put(isSharded)
-            link?.publish("c.\(ledger.next.origin)", packer.bytes)
+            link?.publish("c.\(journal.next.origin)", packer.bytes)
         case .forget(let origin): if !forgotten.contains(origin) { forgotten.append(origin) }
         case .regroup(let gone): regroup(without: gone)
         case .wantRound(let shard): strong.wanting.insert(shard)
@@ -470,9 +470,9 @@ final class ClusterThread {
 
     /// Appends records that the shards already have to this node's chain of changes.
     func write(_ entries: [Entry]) {
-        ledger.isOwn = true
-        for entry in entries where fitsMessage(entry) { replica!.write(entry, &ledger) }
-        ledger.isOwn = false
+        journal.isOwn = true
+        for entry in entries where fitsMessage(entry) { replica!.write(entry, &journal) }
+        journal.isOwn = false
     }
 
     /// Whether a record fits in an engine message. One that does not would block all later records.
@@ -494,12 +494,12 @@ final class ClusterThread {
         if let covered, replica.stored.position >= covered.position,
             replica.stored.epoch == replica.epoch
         {
-            ledger.next.storedStamp = covered.stamp
+            journal.next.storedStamp = covered.stamp
             self.covered = nil
         }
         nextSyncMs = nowMs + Self.syncEveryMs
         lastSync += 1
-        var file = ledger.next
+        var file = journal.next
         file.last = replica.end
         syncing = Syncing(
             number: lastSync, point: replica.beginSync(at: wallMs), file: file,
@@ -521,12 +521,12 @@ final class ClusterThread {
         sync.file.claim = sync.point.claim
         sync.file.complete = sync.point.complete
         sync.file.reserved = sync.point.reserved
-        ledger.next.claim = sync.point.claim
-        ledger.next.complete = sync.point.complete
-        ledger.next.reserved = sync.point.reserved
-        ledger.next.last = sync.file.last
+        journal.next.claim = sync.point.claim
+        journal.next.complete = sync.point.complete
+        journal.next.reserved = sync.point.reserved
+        journal.next.last = sync.file.last
         do throws(SystemError) {
-            try ledger.write(sync.file, settings.directory)
+            try journal.write(sync.file, settings.directory)
             replica!.synced(sync.point)
         } catch {
             log.error("cluster file", ("error", "\(error)"))

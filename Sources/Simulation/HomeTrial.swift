@@ -54,13 +54,13 @@ public struct HomeTrial {
 
     /// What a node loses in a crash.
     private struct Run {
-        var home: Home
+        var home: WriteLease
         /// The monotonic time, less the true time.
         var zeroMs: Int64
         var peers: [(heardMs: Int64, end: Mark, isSick: Bool, receipt: Mark)]
         var turnMs: Int64
         var wantedSinceMs: Int64?
-        var barrier: (dueMs: Int64, output: Home.Output)?
+        var barrier: (dueMs: Int64, output: WriteLease.Output)?
         var waits: [(job: Int, mark: Mark)] = []
     }
 
@@ -121,7 +121,7 @@ public struct HomeTrial {
 
     private mutating func start(_ me: Int, of count: Int) -> Run {
         let zeroMs = ms(below: 10_000_000) - now + 1
-        let home = Home(
+        let home = WriteLease(
             Origin(me), silenceMs: Self.silenceMs, firstTicket: UInt64(now) << 16,
             at: now + zeroMs, flaw: flaw)
         return Run(
@@ -200,7 +200,7 @@ public struct HomeTrial {
         try pass(2000)
         inflict(random.once(in: 3) ? .sick : .neverGrants, on: random.below(nodes.count))
         let allowed = nodes.count { $0.fault != nil }
-        try pass(3 * Home.patienceMs + 5000)
+        try pass(3 * WriteLease.patienceMs + 5000)
         for (me, node) in nodes.enumerated() where node.fault == nil {
             guard node.longPauses > allowed || now - node.wroteMs > 5000 else { continue }
             throw Finding(seed: seed, what: "home: one member holds up node \(me) again and again")
@@ -212,7 +212,7 @@ public struct HomeTrial {
         for me in nodes.indices { nodes[me].idleTurns = 8 }
         let sinceMs = now + 2 * Self.silenceMs
         while let late = nodes.firstIndex(where: { $0.wroteMs < sinceMs }) {
-            guard now < sinceMs + 2 * Home.patienceMs else {
+            guard now < sinceMs + 2 * WriteLease.patienceMs else {
                 throw Finding(seed: seed, what: "home: node \(late) never gets the home")
             }
             try pass(Self.stepMs)
@@ -254,7 +254,7 @@ public struct HomeTrial {
         }
     }
 
-    private mutating func send(_ note: Note, from me: Int, to other: Int) {
+    private mutating func send(_ note: PeerMessage, from me: Int, to other: Int) {
         send(.note(note.packed(from: Origin(me))), from: me, to: other)
     }
 
@@ -308,7 +308,7 @@ public struct HomeTrial {
         case .changes(let changes): merge(changes, into: me)
         case .fetch: send(.changes(nodes[me].disk), from: me, to: other)
         case .note(let bytes):
-            guard let (sender, note) = Note.unpack(bytes) else { return }
+            guard let (sender, note) = PeerMessage.unpack(bytes) else { return }
             if let answer = nodes[me].run.home.receive(note, from: sender, at: ms) {
                 send(answer, from: me, to: other)
             }
@@ -324,7 +324,7 @@ public struct HomeTrial {
     }
 
     private mutating func tick(_ me: Int, at localMs: Int64) {
-        var outlook = Home.Outlook(living: [], marks: nodes[me].disk.marks, isCaughtUp: true)
+        var outlook = WriteLease.Outlook(living: [], marks: nodes[me].disk.marks, isCaughtUp: true)
         for (other, peer) in nodes[me].run.peers.enumerated()
         where other != me && now - peer.heardMs <= Self.silenceMs && !peer.isSick {
             outlook.living.insert(Origin(other))

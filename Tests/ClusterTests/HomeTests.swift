@@ -6,25 +6,27 @@ import Testing
     private static let start: [Origin: Mark] = [1: Mark(1, 0), 2: Mark(1, 0), 3: Mark(1, 0)]
 
     private static func outlook(_ living: Set<Origin>, _ marks: [Origin: Mark] = start)
-        -> Home.Outlook
+        -> WriteLease.Outlook
     {
-        Home.Outlook(living: living, marks: marks, isCaughtUp: true)
+        WriteLease.Outlook(living: living, marks: marks, isCaughtUp: true)
     }
 
-    private static func majority(_ living: Set<Origin>) -> Home.Outlook {
+    private static func majority(_ living: Set<Origin>) -> WriteLease.Outlook {
         var outlook = outlook(living)
         outlook.needsMajority = true
         return outlook
     }
 
     /// Node 1, long after its start.
-    private static var idle: Home { Home(1, silenceMs: 1500, firstTicket: 0, at: -9000) }
+    private static var idle: WriteLease {
+        WriteLease(1, silenceMs: 1500, firstTicket: 0, at: -9000)
+    }
 
     /// Node 1, after it has asked at time 0 with ticket 1.
-    private static func asking(_ living: Set<Origin>) -> Home {
+    private static func asking(_ living: Set<Origin>) -> WriteLease {
         var home = idle
         home.want(anew: true, at: 0)
-        let asks = living.sorted().map { Home.Output.send(.ask(ask(1)), to: $0) }
+        let asks = living.sorted().map { WriteLease.Output.send(.ask(ask(1)), to: $0) }
         #expect(home.tick(at: 0, outlook(living)) == asks)
         return home
     }
@@ -61,9 +63,9 @@ import Testing
 
     @Test func `a member that never grants does not stop the others for ever`() {
         var home = Self.asking([2])
-        let outputs = home.tick(at: Home.patienceMs, Self.outlook([2]))
+        let outputs = home.tick(at: WriteLease.patienceMs, Self.outlook([2]))
         #expect(outputs.last == .passedOver(2))
-        let next = home.tick(at: Home.patienceMs + 1, Self.outlook([2]))
+        let next = home.tick(at: WriteLease.patienceMs + 1, Self.outlook([2]))
         #expect(next.last == .arrive(hasMajority: false, afterMs: 0))
     }
 
@@ -86,9 +88,9 @@ import Testing
         behind.isCaughtUp = false
         let granted = home.tick(at: 5000, behind)
         #expect(granted == [.send(.grant(Grant(ticket: 9, marks: Self.start)), to: 2)])
-        let early = home.tick(at: Home.patienceMs, behind)
+        let early = home.tick(at: WriteLease.patienceMs, behind)
         #expect(!early.contains(.passedOver(2)))
-        let late = home.tick(at: 5000 + Home.patienceMs, behind)
+        let late = home.tick(at: 5000 + WriteLease.patienceMs, behind)
         #expect(late.contains(.passedOver(2)))
     }
 
@@ -150,7 +152,9 @@ import Testing
 
     @Test func `the next home writes after the former one, although a request came late`() {
         var home = Self.idle
-        for note in [Note.ask(Self.ask(1)), .renew(Self.ask(1, stampMs: 700)), .ask(Self.ask(1))] {
+        for note in [
+            PeerMessage.ask(Self.ask(1)), .renew(Self.ask(1, stampMs: 700)), .ask(Self.ask(1)),
+        ] {
             _ = home.receive(note, from: 2, at: 0)
             _ = home.tick(at: 0, Self.majority([2, 3]))
         }
@@ -171,7 +175,7 @@ import Testing
     }
 
     /// Each note of this version, its form in the version without leases, and how much that lacks.
-    private static let longer: [(note: Note, former: Note, addedBytes: Int)] = [
+    private static let longer: [(note: PeerMessage, former: PeerMessage, addedBytes: Int)] = [
         (.ask(ask(1, without: [3], stampMs: 5)), .ask(Ask(ticket: 1)), 29),
         (
             .grant(Grant(ticket: 1, marks: start, askedMs: 2, afterMs: 3, bypass: 4)),
@@ -183,17 +187,17 @@ import Testing
     @Test func `a note of the former version is understood`() {
         for (note, former, addedBytes) in Self.longer {
             let bytes = note.packed(from: 9)
-            #expect(Note.unpack(bytes)?.note == note)
+            #expect(PeerMessage.unpack(bytes)?.note == note)
             for count in bytes.indices {
                 let expected = count == bytes.count - addedBytes ? former : nil
-                #expect(Note.unpack(Array(bytes[..<count]))?.note == expected)
+                #expect(PeerMessage.unpack(Array(bytes[..<count]))?.note == expected)
             }
         }
     }
 
     @Test func `a note that is cut short is no note`() {
         let mark = Mark(2, 3)
-        let notes: [Note] = [
+        let notes: [PeerMessage] = [
             .check(mark), .renewed(ticket: 1, askedMs: 2),
             .health(.overdue, .init(systemMs: 1, usedMs: 2, stampMs: 3)),
             .farewell, .resend(after: mark), .askEnd(id: 4), .end(id: 4, mark),
@@ -201,8 +205,8 @@ import Testing
         ]
         for note in notes {
             let bytes = note.packed(from: 9)
-            #expect(Note.unpack(bytes)?.note == note)
-            #expect(bytes.indices.allSatisfy { Note.unpack(Array(bytes[..<$0])) == nil })
+            #expect(PeerMessage.unpack(bytes)?.note == note)
+            #expect(bytes.indices.allSatisfy { PeerMessage.unpack(Array(bytes[..<$0])) == nil })
         }
     }
 }

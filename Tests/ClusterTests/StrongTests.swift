@@ -28,11 +28,11 @@ import Testing
     }
 
     @Test func `the node that has waited longest appends next, unless it falls silent`() {
-        var turns = Turns()
+        var turns = AppendOrder()
         turns.claimed(by: 2, since: 5, at: 0)
         #expect(!turns.isTurn(of: 1, since: 6, at: 0) && !turns.isTurn(of: 3, since: 5, at: 0))
         #expect(turns.isTurn(of: 1, since: 5, at: 0))
-        #expect(turns.isTurn(of: 1, since: 6, at: Turns.claimMs))
+        #expect(turns.isTurn(of: 1, since: 6, at: AppendOrder.claimMs))
         turns.appended(by: 2, sequence: 7)
         turns.claimed(by: 2, since: 5, at: 0)
         #expect(turns.isTurn(of: 1, since: 6, at: 0))

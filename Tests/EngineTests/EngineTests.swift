@@ -102,7 +102,7 @@ private let hasEngine = ConditionTrait.enabled(
             }
         }
         try append(20, by: 0)
-        let leader = engines.keepers[0].health().leader
+        let leader = engines.supervisors[0].health().leader
         let killed = try #require(Int(leader.dropFirst()))
         let id = try String(
             contentsOfFile: "\(engines.folder)/\(killed)/engine/engine.pid", encoding: .utf8)
@@ -111,11 +111,11 @@ private let hasEngine = ConditionTrait.enabled(
         // The keeper starts it again, and it has everything.
         let isBack = (0..<600).contains { _ in
             _ = engines.tend(killed)
-            if engines.keepers[killed].health().isHealthy { return true }
+            if engines.supervisors[killed].health().isHealthy { return true }
             usleep(50_000)
             return false
         }
-        #expect(isBack, "\(engines.keepers[killed].health())")
+        #expect(isBack, "\(engines.supervisors[killed].health())")
         try append(5, by: killed)
         var all: [Stored] = []
         for _ in 0..<100 where all.count < 45 { all = engines.read(killed, "s.0", after: 0) }
@@ -159,7 +159,7 @@ private let hasEngine = ConditionTrait.enabled(
     @Test func `another user who listens at the engine's port gets no password`() throws {
         let engines = try Engines(2)
         #expect(engines.hearConnected(0))
-        let link = EngineLink([engines.keepers[0].address], clusterID: Engines.clusterID)
+        let link = EngineLink([engines.supervisors[0].address], clusterID: Engines.clusterID)
         link.engineUser += 1
         for _ in 0..<600 where link.trouble?.contains("another user") != true {
             #expect(link.wait(timeoutMs: 50, alsoReadable: -1).isEmpty)
@@ -186,11 +186,11 @@ private let hasEngine = ConditionTrait.enabled(
         let engines = try Engines(3)
         for index in 0..<3 { #expect(engines.hearConnected(index)) }
         #expect(engines.provide(0, members: 3) == nil)
-        engines.keepers[2].stop()
+        engines.supervisors[2].stop()
         var failure = ""
         for _ in 0..<100 {
             do {
-                try engines.keepers[0].remove(nodeName: "n2")
+                try engines.supervisors[0].remove(nodeName: "n2")
                 failure = ""
                 break
             } catch {
@@ -208,22 +208,22 @@ private let hasEngine = ConditionTrait.enabled(
         for index in 0..<3 { #expect(engines.hearConnected(index)) }
         #expect(engines.provide(0, members: 3) == nil)
         let stored = engines.appendSurely(1, "s.1", "a", expecting: 0)
-        engines.keepers[2].stop()
-        engines.keepers[2].wipe(newName: "n2+1")
+        engines.supervisors[2].stop()
+        engines.supervisors[2].wipe(newName: "n2+1")
         try engines.start(2)
         // Only what `tend` does makes the others forget the former name, and give their copies to the new one.
         let isWhole = (0..<1200).contains { _ in
             _ = engines.tend(2)
             usleep(50_000)
-            let health = engines.keepers[2].health()
-            return health.isHealthy && health.storedBytes > 0 && engines.keepers[2].hasOneName
+            let health = engines.supervisors[2].health()
+            return health.isHealthy && health.storedBytes > 0 && engines.supervisors[2].hasOneName
         }
-        #expect(isWhole, "\(engines.keepers[2].health())")
-        engines.links[2].use([engines.keepers[2].address])
+        #expect(isWhole, "\(engines.supervisors[2].health())")
+        engines.links[2].use([engines.supervisors[2].address])
         #expect(
             engines.append(0, "s.1", "b", expecting: 0) == stored.map { Appended.refused(last: $0) }
         )
-        engines.keepers[0].stop()
+        engines.supervisors[0].stop()
         // With one of the two others gone, a majority needs it.
         #expect(engines.appendSurely(1, "s.1", "c", expecting: stored ?? 0) != nil)
     }
@@ -236,7 +236,7 @@ private let hasEngine = ConditionTrait.enabled(
         // The keeper of the next start knows nothing of this child.
         let next = try Engines.another(for: engines, 0)
         #expect(next.isRunning)
-        #expect(!engines.keepers[0].isRunning)
+        #expect(!engines.supervisors[0].isRunning)
         #expect(kill(id, 0) != 0)
         next.stop()
     }
@@ -354,8 +354,8 @@ private let hasEngine = ConditionTrait.enabled(
 }
 
 @Suite("Care for an engine") struct CareTests {
-    private func health(_ isHealthy: Bool, _ storedBytes: Int = 1) -> EngineKeeper.Health {
-        var health = EngineKeeper.Health()
+    private func health(_ isHealthy: Bool, _ storedBytes: Int = 1) -> EngineSupervisor.Health {
+        var health = EngineSupervisor.Health()
         health.isHealthy = isHealthy
         health.storedBytes = storedBytes
         return health
@@ -363,12 +363,12 @@ private let hasEngine = ConditionTrait.enabled(
 
     /// What is decided, every five seconds.
     private func verdicts(
-        _ count: Int, _ health: (Int) -> EngineKeeper.Health, others: (Int) -> Bool
-    ) -> [Int: EngineCare.Verdict] {
-        var care = EngineCare()
-        var found: [Int: EngineCare.Verdict] = [:]
+        _ count: Int, _ health: (Int) -> EngineSupervisor.Health, others: (Int) -> Bool
+    ) -> [Int: EngineRepair.Verdict] {
+        var repair = EngineRepair()
+        var found: [Int: EngineRepair.Verdict] = [:]
         for second in stride(from: 0, to: count, by: 5) {
-            let verdict = care.judge(
+            let verdict = repair.judge(
                 health(second), areOthersHealthy: others(second), at: UInt64(second) * 1000)
             if verdict != .leave { found[second] = verdict }
         }

@@ -20,8 +20,8 @@ final class Engines: @unchecked Sendable {
 
     static let clusterID = "test"
     let folder: String
-    private var settings: [EngineKeeper.Settings] = []
-    private(set) var keepers: [EngineKeeper] = []
+    private var settings: [EngineSupervisor.Settings] = []
+    private(set) var supervisors: [EngineSupervisor] = []
     private(set) var links: [EngineLink] = []
     private var heard: [[EngineEvent]] = []
     private let host = Host()
@@ -36,44 +36,44 @@ final class Engines: @unchecked Sendable {
         for index in 0..<count {
             let own = "127.0.0.1:\(ports[index])"
             settings.append(
-                EngineKeeper.Settings(
+                EngineSupervisor.Settings(
                     binary: Self.binary!, directory: "\(folder)/\(index)", nodeName: "n\(index)",
                     clusterID: Self.clusterID, keys: keys, listen: own, advertise: own,
                     routes: ports.map { "127.0.0.1:\($0)" }.filter { $0 != own }))
-            keepers.append(EngineKeeper(settings[index]))
+            supervisors.append(EngineSupervisor(settings[index]))
         }
         for index in 0..<count {
             try start(index)
-            links.append(EngineLink([keepers[index].address], clusterID: Self.clusterID))
+            links.append(EngineLink([supervisors[index].address], clusterID: Self.clusterID))
             heard.append([])
         }
     }
 
     deinit {
-        for keeper in keepers { keeper.stop() }
+        for supervisor in supervisors { supervisor.stop() }
         try? FileManager.default.removeItem(atPath: folder)
     }
 
     func start(_ index: Int) throws {
         var failure: (any Error)?
-        host.run { do { try self.keepers[index].start() } catch { failure = error } }
+        host.run { do { try self.supervisors[index].start() } catch { failure = error } }
         if let failure { throw failure }
     }
 
     func tend(_ index: Int) -> String? {
         var line: String?
-        host.run { line = self.keepers[index].tend() }
-        if line != nil { links[index].use([keepers[index].address]) }
+        host.run { line = self.supervisors[index].tend() }
+        if line != nil { links[index].use([supervisors[index].address]) }
         return line
     }
 
     /// Another keeper of the same node, as after a start.
-    static func another(for engines: Engines, _ index: Int) throws -> EngineKeeper {
-        let keeper = EngineKeeper(engines.settings[index])
+    static func another(for engines: Engines, _ index: Int) throws -> EngineSupervisor {
+        let supervisor = EngineSupervisor(engines.settings[index])
         var failure: (any Error)?
-        engines.host.run { do { try keeper.start() } catch { failure = error } }
+        engines.host.run { do { try supervisor.start() } catch { failure = error } }
         if let failure { throw failure }
-        return keeper
+        return supervisor
     }
 
     /// The ports lie below those that the kernel gives to other sockets. So they are still free
@@ -118,7 +118,7 @@ final class Engines: @unchecked Sendable {
                 if case .connected = event { true } else { nil }
             }
             if isConnected == true { return true }
-            if !keepers[index].isRunning, let line = tend(index) { print(line) }
+            if !supervisors[index].isRunning, let line = tend(index) { print(line) }
         }
         return false
     }
@@ -169,7 +169,7 @@ final class Engines: @unchecked Sendable {
                     usleep(10_000)
                 }
                 return nil
-            case .unknown, nil: _ = keepers.indices.map { tend($0) }
+            case .unknown, nil: _ = supervisors.indices.map { tend($0) }
             }
         }
         return nil

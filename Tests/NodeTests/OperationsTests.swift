@@ -49,19 +49,19 @@ import Wire
 
 @Suite("Figures of a shard") struct ShardFiguresTests {
     @Test func `what a shard counted is read by others as it was published`() {
-        var tally = ShardTally()
-        tally.answers2xx = 3
-        tally.serviceNs = 77
-        let figures = ShardFigures.make()
-        #expect(figures.tally.requests == 0)
-        figures.publish(&tally)
-        tally.answers2xx = 4
-        #expect(figures.tally.answers2xx == 3)
-        #expect(figures.tally.serviceNs == 77)
+        var counters = ShardCounters()
+        counters.answers2xx = 3
+        counters.serviceNs = 77
+        let figures = ShardMetrics.make()
+        #expect(figures.counters.requests == 0)
+        figures.publish(&counters)
+        counters.answers2xx = 4
+        #expect(figures.counters.answers2xx == 3)
+        #expect(figures.counters.serviceNs == 77)
     }
 
     @Test func `a turn counts once, and once for each request it answered`() {
-        let figures = ShardFigures.make()
+        let figures = ShardMetrics.make()
         figures.countTurn(ns: 5_000, requests: 16)
         figures.countTurn(ns: 5_000, requests: 0)
         figures.countTurn(ns: 9_000_000, requests: 1)
@@ -76,18 +76,18 @@ import Wire
     }
 
     @Test func `answers are counted by the first digit of their status`() {
-        var tally = ShardTally()
+        var counters = ShardCounters()
         let statuses: [HTTPStatus] = [
             .switchingProtocols, .ok, .created, .noContent, .notModified, .badRequest, .notFound,
             .internalServerError, .insufficientStorage,
         ]
-        for status in statuses { tally.countAnswer(status) }
-        #expect(tally.answers1xx == 1)
-        #expect(tally.answers2xx == 3)
-        #expect(tally.answers3xx == 1)
-        #expect(tally.answers4xx == 2)
-        #expect(tally.answers5xx == 2)
-        #expect(tally.requests == 9)
+        for status in statuses { counters.countAnswer(status) }
+        #expect(counters.answers1xx == 1)
+        #expect(counters.answers2xx == 3)
+        #expect(counters.answers3xx == 1)
+        #expect(counters.answers4xx == 2)
+        #expect(counters.answers5xx == 2)
+        #expect(counters.requests == 9)
     }
 }
 

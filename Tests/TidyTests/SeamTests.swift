@@ -3,10 +3,11 @@ import Testing
 /// The parts of `Shard`: the property, the file that declares its members, and the folder that owns it.
 /// Swift has no access level for a folder, so this test stands in for one. The store is a module.
 private let parts: [String: String] = [
-    "turn": "Shard/Turn", "transport": "Transport/Transport", "peers": "Cluster/Peers",
-    "transactions": "Store/OpenTransactions",
-    "snapshots": "Durability/Snapshots", "mail": "Mail/Mail", "streams": "Streams/Streams",
-    "accounts": "Accounts/ShardAccounts", "http": "HTTP/HTTPState", "figures": "Operations/Figures",
+    "turn": "Shard/Turn", "transport": "Transport/Transport", "peers": "Member/Peers",
+    "transactions": "Transactions/OpenTransactions",
+    "snapshots": "Commit/Snapshots", "mail": "Mail/Mail", "streams": "Live/Live",
+    "accounts": "HTTP/Accounts/ShardAccounts", "http": "HTTP/HTTPState",
+    "figures": "Operations/Metrics",
     "resp": "RESP/RESPState",
 ]
 

@@ -41,7 +41,7 @@ enum HTTPConversation: Conversation {
         case .idle where shard.owesListHead(line): shard.refuseListing(line)
         case .idle, .send, .linger: shard.close(line)
         case .head:
-            shard.refuse(line, .requestTimeout, "The request head took too long to arrive")
+            shard.refuseRequest(line, .requestTimeout, "The request head took too long to arrive")
         case .body:
             // A minimum number of bytes must arrive in each period. A fast start must not let a
             // client hold the body budget for long.
@@ -53,7 +53,7 @@ enum HTTPConversation: Conversation {
                     return shard.setDeadline(line, .body, after: shard.settings.bodyTimeoutMs)
                 }
             }
-            shard.refuse(line, .requestTimeout, "The request body took too long to arrive")
+            shard.refuseRequest(line, .requestTimeout, "The request body took too long to arrive")
         }
     }
 

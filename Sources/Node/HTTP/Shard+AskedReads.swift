@@ -114,7 +114,7 @@ extension Shard {
         var work = unsafe TableWork(
             kind: .get, table: read.head.table, hash: read.head.hash, key: key.bytes)
         work.asker = read.head.asker
-        let outcome = carryOut(work)
+        let outcome = runWork(work)
         if !outcome.mustWait {
             postAnswer(outcome, to: shard, ticket: read.head.ticket)
         } else {
@@ -128,7 +128,7 @@ extension Shard {
         let start = MemoryLayout<Message.ReadAnswer>.size
         let reply = unsafe UnsafeRawBufferPointer(
             rebasing: message[start..<start &+ Int(head.count)])
-        figures.tally.answers2xx &+= 1
+        metrics.counters.answers2xx &+= 1
         deliver(head.ticket) { shard, line, _ in
             // Adds a block if the last one is full.
             _ = shard.writer(line)

@@ -107,7 +107,7 @@ extension Shard {
                 complete(line)
                 return used + consumed
             case .violation(let violation):
-                refuse(line, violation.status, ErrorText(violation.sentence))
+                refuseRequest(line, violation.status, ErrorText(violation.sentence))
                 return count
             }
         }
@@ -175,7 +175,8 @@ extension Shard {
     }
 
     private mutating func refuseBody(_ line: Line) {
-        refuse(line, .serviceUnavailable, "Too many request bodies are arriving at once: try again")
+        refuseRequest(
+            line, .serviceUnavailable, "Too many request bodies are arriving at once: try again")
     }
 
     /// A long head counts against the body budget: over HTTP/2, a few bytes can repeat it on every

@@ -33,7 +33,7 @@ extension Shard {
         case .needMore: return 0
         case .violation(let violation):
             let isToHead = unsafe raw.starts(with: "HEAD ".utf8)
-            refuse(line, violation.status, ErrorText(violation.sentence), toHead: isToHead)
+            refuseRequest(line, violation.status, ErrorText(violation.sentence), toHead: isToHead)
             return count
         case .head:
             unsafe http.heads.remember(raw.bytes, connection: line.number, head.pointee)
@@ -165,7 +165,7 @@ extension Shard {
             return unsafe reply(line, shape, .ok, contentType: "application/json", body)
         }
         var writer = writer(line)
-        figures.tally.answers2xx &+= 1
+        metrics.counters.answers2xx &+= 1
         http.okHead.write(contentLength: body.count, into: &writer)
         HTTPReplyHead.finish(into: &writer)
         if !shape.contains(.headOnly) { unsafe writer.write(body) }
@@ -196,7 +196,7 @@ extension Shard {
     mutating func beginReply(
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus
     ) -> ByteWriter {
-        figures.tally.countAnswer(status)
+        metrics.counters.countAnswer(status)
         var writer = writer(line)
         HTTPReplyHead.start(
             status, keepAlive: !shape.contains(.closes),
@@ -221,7 +221,7 @@ extension Shard {
 
     /// Replies to a request that can't be served, and closes the connection. A reply to HEAD never
     /// has a body, even if the request was malformed.
-    mutating func refuse(
+    mutating func refuseRequest(
         _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool = false
     ) {
         var shape: ReplyShape = [.closes, .crossOrigin]

@@ -111,7 +111,7 @@ extension Shard {
                     // first.
                     if written > 0 {
                         commit(line, writer)
-                        figures.tally.answers2xx &+= UInt64(written)
+                        metrics.counters.answers2xx &+= UInt64(written)
                         written = 0
                     }
                     guard
@@ -154,7 +154,7 @@ extension Shard {
             line.deadlineMeaning = .idle
         }
         if written > 0 {
-            figures.tally.answers2xx &+= UInt64(written)
+            metrics.counters.answers2xx &+= UInt64(written)
             commit(line, writer)
         }
         return used

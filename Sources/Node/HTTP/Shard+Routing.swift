@@ -47,7 +47,7 @@ extension Shard {
         case .badTable: replyError(line, shape, .badRequest, .badTable)
         case .badKey: replyError(line, shape, .badRequest, "A key has 1 to 1024 bytes")
         case .badEncoding:
-            refuse(line, .badRequest, .badEscape, toHead: shape.contains(.headOnly))
+            refuseRequest(line, .badRequest, .badEscape, toHead: shape.contains(.headOnly))
         case .none: routeNowhere(line, request, shape, path)
         }
     }
@@ -153,7 +153,7 @@ extension Shard {
     private var diskTrouble: DiskTrouble? {
         var worst: UInt64 = 0
         for shard in unsafe 0..<state.pointee.shardCount {
-            unsafe worst = max(worst, state.pointee.figures[shard].tally.diskTrouble)
+            unsafe worst = max(worst, state.pointee.metrics[shard].counters.diskTrouble)
         }
         return DiskTrouble(rawValue: worst)
     }
@@ -167,7 +167,8 @@ extension Shard {
         if !Percent.isPlain(request.path, as: .path) {
             var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
             guard Percent.decode(request.path, as: .path, into: &writer) != nil else {
-                return refuse(line, .badRequest, .badEscape, toHead: shape.contains(.headOnly))
+                return refuseRequest(
+                    line, .badRequest, .badEscape, toHead: shape.contains(.headOnly))
             }
             let decoded = unsafe UnsafeRawBufferPointer(writer.written)
             if let route = unsafe Route.fixed(decoded.bytes) {

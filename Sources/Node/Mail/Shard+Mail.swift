@@ -316,7 +316,7 @@ extension Shard {
             guard writer.hasUnpublished else { continue }
             writer.publish()
             if unsafe state.pointee.wakeFlags[target].claimWake() {
-                figures.tally.wakeUps &+= 1
+                metrics.counters.wakeUps &+= 1
                 unsafe state.pointee.wakers[target].wake()
             }
         }
@@ -335,7 +335,7 @@ extension Shard {
 
     mutating func hasBacklog() -> Bool {
         if unsafe !mail.stalledRequests.isEmpty || !resp.pointee.stalled.isEmpty
-            || streams.publisher.behindCount > 0
+            || live.publisher.behindCount > 0
         {
             return true
         }
@@ -378,7 +378,7 @@ extension Shard {
             var (count, endNs) = (Int32(0), UInt64(0))
             if !reader.isEmpty { takeNewRules() }
             while let message = unsafe reader.next() {
-                figures.tally.messages &+= 1
+                metrics.counters.messages &+= 1
                 if unsafe message.load(as: Message.Kind.self) == .read {
                     unsafe (mail.askedReads + asked).initialize(to: AskedRead(message))
                     asked &+= 1
@@ -410,7 +410,7 @@ extension Shard {
             {
                 unsafe queueBehindLock(message, KeyLocks.Claim(keys: [hash]), from: shard)
             } else {
-                unsafe carryOut(message, from: shard)
+                unsafe runMailedWork(message, from: shard)
             }
         case .answer: unsafe deliver(message)
         case .list: unsafe receiveList(message, from: shard)
@@ -438,7 +438,7 @@ extension Shard {
         }
     }
 
-    private mutating func carryOut(_ message: UnsafeRawBufferPointer, from shard: Int) {
+    private mutating func runMailedWork(_ message: UnsafeRawBufferPointer, from shard: Int) {
         let head = unsafe message.load(as: Message.Work.self)
         var at = MemoryLayout<Message.Work>.size
         func take(_ count: Int) -> UnsafeRawBufferPointer {
@@ -461,7 +461,7 @@ extension Shard {
             hash: head.hash,
             ttlMs: head.ttlMs,
             key: key, value: value, ifMatch: ifMatch, ifNoneMatch: ifNoneMatch)
-        let outcome = carryOut(work)
+        let outcome = runWork(work)
         if outcome.mustWait { return unsafe waitForRoom(message, from: shard) }
         postAnswer(outcome, to: shard, ticket: head.ticket)
         freeValue(of: head)

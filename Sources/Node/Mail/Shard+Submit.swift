@@ -15,7 +15,7 @@ enum Submitted {
 
 extension Shard {
     /// Carries out work on one key, wherever the key lives. HTTP and WebSocket use it; commands of RESP
-    /// have `carryOutAnywhere`, and plain reads a short way of their own (`askRead`).
+    /// have `runAnywhere`, and plain reads a short way of their own (`askRead`).
     ///
     /// `ticket` is called only if the outcome comes later: from another shard, after a transaction that has
     /// locked the key, once there is memory for the reply, or once the write is durable. `line` is the
@@ -53,7 +53,7 @@ extension Shard {
             waitForLock(work, ticket: ticket(&self))
             return .pending
         }
-        let outcome = carryOut(work)
+        let outcome = runWork(work)
         if outcome.mustWait {
             waitForRoom(work, ticket: ticket(&self))
             return .pending

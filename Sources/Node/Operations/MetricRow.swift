@@ -13,12 +13,12 @@ struct MetricRow: Sendable {
     let label: (name: StaticString, value: StaticString)?
     /// Whether the value is shown for each shard, not only as a sum.
     let isPerShard: Bool
-    let value: @Sendable (ShardTally) -> UInt64
+    let value: @Sendable (ShardCounters) -> UInt64
 
     private init(
         _ name: StaticString, _ kind: Kind, _ help: StaticString,
         _ label: (name: StaticString, value: StaticString)? = nil, isPerShard: Bool = true,
-        _ value: @escaping @Sendable (ShardTally) -> UInt64
+        _ value: @escaping @Sendable (ShardCounters) -> UInt64
     ) {
         self.name = name
         self.kind = kind
@@ -138,7 +138,7 @@ struct MetricRow: Sendable {
         ]
 
     private static func requests(
-        _ digits: StaticString, _ value: @escaping @Sendable (ShardTally) -> UInt64
+        _ digits: StaticString, _ value: @escaping @Sendable (ShardCounters) -> UInt64
     ) -> [MetricRow] {
         [
             MetricRow(
@@ -149,7 +149,7 @@ struct MetricRow: Sendable {
     }
 
     private static func logins(
-        _ outcome: StaticString, _ value: @escaping @Sendable (ShardTally) -> UInt64
+        _ outcome: StaticString, _ value: @escaping @Sendable (ShardCounters) -> UInt64
     ) -> [MetricRow] {
         [
             MetricRow(

@@ -162,10 +162,10 @@ struct MetricsText {
             let sample = isCounter ? name + "_total" : name
             let label = row.label.map { "\($0.name)=\"\($0.value)\"" }
             if row.isPerShard {
-                for (number, tally) in snapshot.shards.enumerated() {
+                for (number, counters) in snapshot.shards.enumerated() {
                     text += "\(sample){shard=\"\(number)\""
                     if let label { text += ",\(label)" }
-                    text += "} \(row.value(tally))\n"
+                    text += "} \(row.value(counters))\n"
                 }
             } else {
                 text += label.map { "\(sample){\($0)}" } ?? sample

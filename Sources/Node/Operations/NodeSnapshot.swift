@@ -6,7 +6,7 @@ struct NodeSnapshot {
     var facts: NodeFacts
     var nowMs: Int64
     var isDraining: Bool
-    var shards: [ShardTally]
+    var shards: [ShardCounters]
     var tables: Int
     var bodyBytes: Int
     var bodyBytesMax: Int
@@ -19,7 +19,7 @@ struct NodeSnapshot {
     var logBytes: UInt64
     /// The memory limit of all shards together, from `--max-memory`.
     var memoryBytesMax: Int
-    var snapshots: Snapshotter.Figures
+    var snapshots: Snapshotter.Metrics
     /// Counts for each of `DurationBuckets`, summed over all shards.
     var turns: [UInt64]
     var requests: [UInt64]
@@ -30,7 +30,7 @@ struct NodeSnapshot {
     /// The time from a change to its delivery to the last subscriber of a shard.
     var pushes: [UInt64]
 
-    func sum(_ value: (ShardTally) -> UInt64) -> UInt64 {
+    func sum(_ value: (ShardCounters) -> UInt64) -> UInt64 {
         shards.reduce(0) { $0 &+ value($1) }
     }
 

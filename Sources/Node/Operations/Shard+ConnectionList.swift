@@ -75,7 +75,7 @@ extension Shard {
         var asker = Asker.nobody
         var topics = 0
         if case .events(let number) = line.stream {
-            let stream = unsafe streams.audience.streams.place(number)
+            let stream = unsafe live.subscribers.slots.place(number)
             asker = unsafe stream.pointee.credential.asker
             topics = unsafe Int(stream.pointee.subscriptionCount)
         }

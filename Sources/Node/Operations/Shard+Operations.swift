@@ -74,14 +74,14 @@ extension Shard {
         var requests = turns
         var slices = turns
         var pushes = turns
-        var tallies: [ShardTally] = []
+        var tallies: [ShardCounters] = []
         for shard in 0..<count {
-            let figures = unsafe state.pointee.figures[shard]
-            tallies.append(figures.tally)
-            figures.addTurns(to: &turns)
-            figures.addRequests(to: &requests)
-            figures.addSlices(to: &slices)
-            figures.addPushes(to: &pushes)
+            let metrics = unsafe state.pointee.metrics[shard]
+            tallies.append(metrics.counters)
+            metrics.addTurns(to: &turns)
+            metrics.addRequests(to: &requests)
+            metrics.addSlices(to: &slices)
+            metrics.addPushes(to: &pushes)
         }
         return unsafe NodeSnapshot(
             facts: state.pointee.facts, nowMs: turn.wallMs,
@@ -95,7 +95,7 @@ extension Shard {
             connectionsMax: settings.connectionsMax,
             logBytes: store.durability.signals.pointee.logBytes.load(ordering: .relaxed),
             memoryBytesMax: store.limits.memoryBytesMax,
-            snapshots: store.durability.snapshotter?.figures ?? Snapshotter.Figures(),
+            snapshots: store.durability.snapshotter?.metrics ?? Snapshotter.Metrics(),
             turns: turns, requests: requests, slices: slices,
             cluster: peers.exchange.view.withLock { $0 }, pushes: pushes)
     }
@@ -107,34 +107,34 @@ extension Shard {
     /// The duration of a request is that of the turn that answered it, from the arrival of its
     /// batch of input to this call. So the clock is read once a turn, however many requests there
     /// were.
-    mutating func publishFigures() {
+    mutating func publishMetrics() {
         let ns = Clock.monotonicNs() &- turn.startNs
-        let all = figures.tally.requests
-        let requests = all &- figures.timedRequests
-        figures.timedRequests = all
-        figures.tally.turnNs &+= ns
-        figures.tally.serviceNs &+= ns &* requests
-        figures.tally.connectionsOpen = UInt64(truncatingIfNeeded: transport.openCount)
-        figures.tally.blocksInUse = UInt64(truncatingIfNeeded: transport.pool.used)
-        publishTally()
-        figures.shown.countTurn(ns: ns, requests: requests)
+        let all = metrics.counters.requests
+        let requests = all &- metrics.timedRequests
+        metrics.timedRequests = all
+        metrics.counters.turnNs &+= ns
+        metrics.counters.serviceNs &+= ns &* requests
+        metrics.counters.connectionsOpen = UInt64(truncatingIfNeeded: transport.openCount)
+        metrics.counters.blocksInUse = UInt64(truncatingIfNeeded: transport.pool.used)
+        publishCounters()
+        metrics.shown.countTurn(ns: ns, requests: requests)
     }
 
-    private mutating func publishTally() {
-        figures.tally.keyspaceHits = store.counts.hits
-        figures.tally.keyspaceMisses = store.counts.misses
-        figures.tally.expired = store.counts.expired
-        figures.tally.evicted = store.counts.evicted
-        figures.tally.refusedForMemory = store.counts.refusedForMemory
-        figures.tally.memoryLimitReached = store.counts.memoryLimitReached
-        figures.shown.publish(&figures.tally)
+    private mutating func publishCounters() {
+        metrics.counters.keyspaceHits = store.counts.hits
+        metrics.counters.keyspaceMisses = store.counts.misses
+        metrics.counters.expired = store.counts.expired
+        metrics.counters.evicted = store.counts.evicted
+        metrics.counters.refusedForMemory = store.counts.refusedForMemory
+        metrics.counters.memoryLimitReached = store.counts.memoryLimitReached
+        metrics.shown.publish(&metrics.counters)
     }
 
     /// Counts the time that a turn has spent on a snapshot or a dump.
     mutating func countSlice(since startNs: UInt64) {
         let ns = Clock.monotonicNs() &- startNs
-        figures.shown.countSlice(ns: ns)
-        figures.tally.sliceNs &+= ns
+        metrics.shown.countSlice(ns: ns)
+        metrics.counters.sliceNs &+= ns
     }
 
     /// Measures the keyspace before the replies to writes leave, so that clients find their own
@@ -143,11 +143,11 @@ extension Shard {
     mutating func measureKeyspace() {
         var own = store.ownSpaceKeys
         for table in 0..<ReservedTable.count { own += store.keyspace.count(of: table) }
-        figures.tally.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
-        figures.tally.keyspaceBytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
+        metrics.counters.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
+        metrics.counters.keyspaceBytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
         store.noteMemoryRoom()
-        figures.tally.changes = store.keyspace.position
-        figures.tally.tombstones = UInt64(truncatingIfNeeded: store.keyspace.tombstoneEntries)
-        publishTally()
+        metrics.counters.changes = store.keyspace.position
+        metrics.counters.tombstones = UInt64(truncatingIfNeeded: store.keyspace.tombstoneEntries)
+        publishCounters()
     }
 }

@@ -211,7 +211,7 @@ extension Shard {
             if unsafe place >= resp.pointee.runningLongCount { place = 0 }
             let long = unsafe resp.pointee.longCommands[place]
             unsafe endIfAbandoned(long)
-            figures.tally.longSteps &+= 1
+            metrics.counters.longSteps &+= 1
             if unsafe continueCommand(long) {
                 unsafe resp.pointee.longCommands.remove(at: place)
                 unsafe resp.pointee.runningLongCount -= 1

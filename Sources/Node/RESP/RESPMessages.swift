@@ -43,7 +43,7 @@ extension Shard {
     /// Sends a command to the shard that owns its keys. The reply gets the next place in the
     /// connection's order of replies. False: there is no room now, so the command must be tried
     /// again next turn.
-    mutating func send(
+    mutating func sendCommand(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords, to target: Int
     ) -> Bool {

@@ -14,7 +14,7 @@ enum HomeWrites {
     case reported
 }
 
-/// Commands in a cluster. Every write waits until this node is the home (see `Home`), so it sees all
+/// Commands in a cluster. Every write waits until this node is the home (see `WriteLease`), so it sees all
 /// writes that any node has acknowledged to a Redis client. WAIT waits for other members.
 extension Shard {
     /// The longest timeout of WAIT. A WAIT occupies a reply slot even after its client has
@@ -42,30 +42,30 @@ extension Shard {
     mutating func takeInCluster(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
-    ) -> Care {
+    ) -> HookVerdict {
         let isQueued = unsafe session.pointee.queue != nil
         let readsFirst =
             isQueued
             ? unsafe facts.command == .exec && session.pointee.queue?.writes == true
             : Self.readsFirst(facts, words)
         let writes = readsFirst || (!isQueued && facts.flags.contains(.write))
-        if writes, let block = peers.gate.block, block.refusesAll {
+        if writes, let block = peers.leaseWaiters.block, block.refusesAll {
             return unsafe refuseWrite(session, block)
         }
-        if let care = unsafe takeStrong(line, session, facts, words) { return care }
+        if let hooks = unsafe takeStrong(line, session, facts, words) { return hooks }
         if facts.command == .wait, !isQueued, unsafe !session.pointee.isSubscribed {
             return unsafe waitForReceipts(line, session, facts, words)
         }
         // After WATCH the client reads, and a stale value would only make its EXEC fail.
-        guard writes || (facts.command == .watch && !isQueued) else { return .carryOut }
+        guard writes || (facts.command == .watch && !isQueued) else { return .proceed }
         switch claimHome(isPlain: !readsFirst) {
         case .here:
             if writes, unsafe session.pointee.homeWrites != .overtaken {
                 let isOpen = unsafe readsFirst || session.pointee.homeWrites == .unconfirmed
                 unsafe session.pointee.homeWrites = isOpen ? .unconfirmed : .none
             }
-            return .carryOut
-        case .refused(let block): return writes ? unsafe refuseWrite(session, block) : .carryOut
+            return .proceed
+        case .refused(let block): return writes ? unsafe refuseWrite(session, block) : .proceed
         case .waits:
             awaitHome(line)
             return .waits
@@ -74,7 +74,7 @@ extension Shard {
 
     private mutating func refuseWrite(
         _ session: UnsafeMutablePointer<RESPSession>, _ block: WriteBlock
-    ) -> Care {
+    ) -> HookVerdict {
         if unsafe session.pointee.queue.take() != nil { unsafe session.pointee.unwatch() }
         let code = block == .diskFull ? "MISCONF" : block == .starting ? "LOADING" : "CLUSTERDOWN"
         let resp = unsafe resp
@@ -82,7 +82,7 @@ extension Shard {
         return .isAnswered
     }
 
-    /// See `Home.Output.overtaken`.
+    /// See `WriteLease.Output.overtaken`.
     mutating func withholdConfirmations() {
         for number in unsafe resp.pointee.sessions {
             guard let session = unsafe transport.line(number).resp,
@@ -117,18 +117,18 @@ extension Shard {
     private mutating func waitForReceipts(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
-    ) -> Care {
+    ) -> HookVerdict {
         // The command itself reports bad arguments.
         guard let count = unsafe RESPNumber.integer(words[1]),
             let timeoutMs = unsafe RESPNumber.integer(words[2]), timeoutMs >= 0,
             unsafe !resp.pointee.mutes, unsafe !resp.pointee.mustSend
-        else { return .carryOut }
+        else { return .proceed }
         flushReplies(line)
         guard line.state == .open else { return .isAnswered }
         // The connection's earlier writes may still be on their way to other shards.
         guard line.pendingCount == 0, mail.pending.hasFreeForRequest else { return .waits }
         guard mayWaitForCluster, receiptWaitCount < Self.waitsMax else {
-            return refuse(Self.busy)
+            return refuseCommand(Self.busy)
         }
         countCommand(facts)
         let ticket = awaitAnswer(line, [])

@@ -76,10 +76,10 @@ extension Shard {
             unsafe resp.pointee.out.error(RedisError.longPattern)
             return true
         }
-        let care = unsafe state.pointee.desk.care
-        if !care.isEmpty {
-            switch unsafe take(care, line, session, facts, words) {
-            case .carryOut: break
+        let hooks = unsafe state.pointee.redisAdmin.hooks
+        if !hooks.isEmpty {
+            switch unsafe take(hooks, line, session, facts, words) {
+            case .proceed: break
             case .isAnswered: return true
             case .waits: return false
             }
@@ -97,11 +97,11 @@ extension Shard {
         }
         unsafe resp.pointee.served = line.number
         defer { unsafe resp.pointee.served = nil }
-        return unsafe carryOut(line, session, facts, words)
+        return unsafe runCommand(line, session, facts, words)
     }
 
     @inline(__always)
-    private mutating func carryOut(
+    private mutating func runCommand(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
@@ -117,9 +117,9 @@ extension Shard {
                 serveWaiting()
                 return true
             }
-            return unsafe send(line, session, facts, words, to: target)
+            return unsafe sendCommand(line, session, facts, words, to: target)
         }
-        return unsafe carryOutAnywhere(line, session, facts, words)
+        return unsafe runAnywhere(line, session, facts, words)
     }
 
     /// Runs a command under CLIENT REPLY OFF or SKIP. Its reply is discarded, even if it is an
@@ -308,7 +308,7 @@ extension Shard {
     // MARK: Commands of any shape
 
     /// Runs commands without a key, commands with several keys, and session commands.
-    mutating func carryOutAnywhere(
+    mutating func runAnywhere(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
@@ -354,8 +354,9 @@ extension Shard {
                 unsafe execute(facts, words, session.pointee.context, into: &resp.pointee.out)
                 serveWaiting()
                 if words.count > 2 || !facts.flags.contains(.fast) { turn.isClockDue = true }
-            case .here: return unsafe send(line, session, facts, words, to: number)
-            case .shard(let target): return unsafe send(line, session, facts, words, to: target)
+            case .here: return unsafe sendCommand(line, session, facts, words, to: number)
+            case .shard(let target):
+                return unsafe sendCommand(line, session, facts, words, to: target)
             case .many:
                 guard unsafe coordinate(line, session, facts, words) else { return false }
                 if mayWait, line.flags.contains(.servesManyKeys) { line.flags.insert(.waiting) }

@@ -61,7 +61,7 @@ extension Shard {
         let (id, user) = (session.id, session.context.asker.principal)
         let place =
             session.isServed ? ClientPlace(shard: number, line: line.number, user: user) : nil
-        unsafe state.pointee.desk.clients.withLock { $0[id] = place }
+        unsafe state.pointee.redisAdmin.clients.withLock { $0[id] = place }
         let allowsInline = session.limits.allowsInline
         session.limits = session.isServed ? RESPLimits() : RESPLimits.stranger
         session.limits.allowsInline = allowsInline
@@ -72,7 +72,7 @@ extension Shard {
         guard let session = unsafe line.resp else { return }
         dropArrivingCommand(line)
         let id = unsafe session.pointee.id
-        unsafe self.state.pointee.desk.clients.withLock { $0[id] = nil }
+        unsafe self.state.pointee.redisAdmin.clients.withLock { $0[id] = nil }
         unsafe stopTracking(line, session)
         unsafe stopMonitoring(line, session)
         unsafe dropSubscriptions(session)

@@ -63,7 +63,7 @@ extension Shard {
     mutating func takeStrong(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
-    ) -> Care? {
+    ) -> HookVerdict? {
         let context = unsafe session.pointee.context
         let agreement = unsafe session.pointee.agreement.take()
         if unsafe session.pointee.isSubscribed, context.version == 2 { return nil }
@@ -75,12 +75,12 @@ extension Shard {
         }
         switch strongUse(facts, words, context) {
         case .none: return nil
-        case .unsupported: return refuse(Self.notOnStrongTables)
+        case .unsupported: return refuseCommand(Self.notOnStrongTables)
         case .look:
             guard let agreement else { return unsafe awaitAgreement(line, session) }
-            return agreement ? .carryOut : refuse(.noMajority)
+            return agreement ? .proceed : refuseCommand(.noMajority)
         case .keys:
-            if facts.flags.contains(.blocking) { return refuse(Self.notOnStrongTables) }
+            if facts.flags.contains(.blocking) { return refuseCommand(Self.notOnStrongTables) }
             guard mail.pending.hasFreeForRequest else { return waitForSlot() }
             let resp = unsafe resp
             if facts.command.runsScript, unsafe !hasScript(facts, words, into: &resp.pointee.out) {
@@ -94,7 +94,7 @@ extension Shard {
 
     private mutating func takeStrongExec(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
-    ) -> Care? {
+    ) -> HookVerdict? {
         guard var queue = unsafe session.pointee.queue, !queue.isBroken else { return nil }
         unsafe assignContexts(&queue, session)
         let watched = unsafe session.pointee.watched
@@ -111,7 +111,7 @@ extension Shard {
         unsafe session.pointee.unwatch()
         countCommand(facts)
         if hasOthers {
-            return refuse(
+            return refuseCommand(
                 "EXECABORT A transaction on a strong table takes only commands on keys of that table"
             )
         }
@@ -122,7 +122,7 @@ extension Shard {
     /// is parsed again when the result is known.
     private mutating func awaitAgreement(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
-    ) -> Care {
+    ) -> HookVerdict {
         if unsafe !session.pointee.awaitsAgreement {
             let (index, id) = unsafe (line.number, session.pointee.id)
             let isWaiting = afterAgreement { shard, isAgreed in
@@ -139,7 +139,7 @@ extension Shard {
                 line.flags.remove(.awaitsHome)
                 shard.makeRunnable(line)
             }
-            guard isWaiting else { return refuse(Self.busy) }
+            guard isWaiting else { return refuseCommand(Self.busy) }
         }
         unsafe session.pointee.awaitsAgreement = true
         line.flags.insert(.awaitsHome)
@@ -149,9 +149,9 @@ extension Shard {
     /// Proposes a command or a transaction to the cluster. `watched` is nil for a single command.
     private mutating func propose(
         _ queue: CommandQueue, watched: [WatchedKey]?, _ line: Line, _ context: RESPContext
-    ) -> Care {
-        guard mayWaitForCluster else { return refuse(Self.busy) }
-        guard mayPropose(bytes: queue.bytes) else { return refuse(RedisError.outOfRoom) }
+    ) -> HookVerdict {
+        guard mayWaitForCluster else { return refuseCommand(Self.busy) }
+        guard mayPropose(bytes: queue.bytes) else { return refuseCommand(RedisError.outOfRoom) }
         var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
         for (number, entry) in queue.entries.enumerated() {
             queue.withWords(number) { words in
@@ -162,13 +162,13 @@ extension Shard {
                 }
             }
         }
-        guard names.count <= Self.strongKeysMax else { return refuse(.tooLarge) }
+        guard names.count <= Self.strongKeysMax else { return refuseCommand(.tooLarge) }
         let slots = names.map { name in
             let offset = store.tables[name.table].slotOffset
             return unsafe name.key.withUnsafeBytes { unsafe Slot.of($0, offset: offset) }
         }
         guard slots.allSatisfy({ $0 == slots[0] }) else {
-            return refuse("CROSSSLOT Keys in request don't hash to the same slot")
+            return refuseCommand("CROSSSLOT Keys in request don't hash to the same slot")
         }
         flushReplies(line)
         guard line.state == .open else { return .isAnswered }
@@ -283,13 +283,13 @@ extension Shard {
         }
     }
 
-    private mutating func refuse(_ failure: StrongRequest.Failure) -> Care {
+    private mutating func refuseCommand(_ failure: StrongRequest.Failure) -> HookVerdict {
         let resp = unsafe resp
         unsafe resp.pointee.out.add(Self.reply(to: failure))
         return .isAnswered
     }
 
-    mutating func refuse(_ error: StaticString) -> Care {
+    mutating func refuseCommand(_ error: StaticString) -> HookVerdict {
         let resp = unsafe resp
         unsafe resp.pointee.out.error(error)
         return .isAnswered
@@ -297,7 +297,7 @@ extension Shard {
 
     /// Waits for a free reply slot. A command that was copied out of the input cannot be retried,
     /// so it is refused.
-    private mutating func waitForSlot() -> Care {
-        unsafe resp.pointee.mustSend ? refuse(Self.busy) : .waits
+    private mutating func waitForSlot() -> HookVerdict {
+        unsafe resp.pointee.mustSend ? refuseCommand(Self.busy) : .waits
     }
 }

@@ -41,7 +41,7 @@ import Synchronization
     let scripts = Scripts()
     let options = LiveOptions()
     /// Shared state of the Redis server commands: SLOWLOG, MONITOR, CLIENT PAUSE, CONFIG SET.
-    let desk = ServerDesk()
+    let redisAdmin = RedisAdminState()
     /// The counters at the last CONFIG RESETSTAT. INFO counts from there.
     let countedBefore = Guarded(CountedBefore())
     /// Connections of each shard. The next one goes to the shard that has the fewest.
@@ -52,7 +52,7 @@ import Synchronization
     let wakeFlags: UnsafeMutablePointer<WakeFlag>
     let wakers: UnsafeMutablePointer<Waker>
     /// The figures of each shard. Any shard may read them.
-    let figures: UnsafeMutablePointer<ShardFigures>
+    let metrics: UnsafeMutablePointer<ShardMetrics>
     let facts: NodeFacts
     let stores = unsafe SharedStoreState.make()
     /// Each shard's data from earlier runs. Written before `Durability.isLoaded`, and read once.
@@ -65,9 +65,9 @@ import Synchronization
         let flags = UnsafeMutablePointer<WakeFlag>.allocate(capacity: shardCount)
         let wakers = UnsafeMutablePointer<Waker>.allocate(capacity: shardCount)
         let boxes = UnsafeMutablePointer<Mailbox>.allocate(capacity: shardCount * shardCount)
-        let figures = UnsafeMutablePointer<ShardFigures>.allocate(capacity: shardCount)
+        let metrics = UnsafeMutablePointer<ShardMetrics>.allocate(capacity: shardCount)
         for shard in 0..<shardCount {
-            unsafe (figures + shard).initialize(to: .make())
+            unsafe (metrics + shard).initialize(to: .make())
             unsafe (counts + shard).initialize(to: Atomic(0))
             unsafe (flags + shard).initialize(to: WakeFlag())
             unsafe (wakers + shard).initialize(to: try Waker.make())
@@ -79,7 +79,7 @@ import Synchronization
         unsafe place.initialize(
             to: NodeState(
                 shardConnections: counts, shardCount: shardCount, mailboxes: boxes,
-                wakeFlags: flags, wakers: wakers, figures: figures, facts: facts,
+                wakeFlags: flags, wakers: wakers, metrics: metrics, facts: facts,
                 socketsMax: socketsMax, clientBytesMax: clientBytesMax, bodyBytesMax: bodyBytesMax))
         return unsafe place
     }
@@ -87,7 +87,7 @@ import Synchronization
     private init(
         shardConnections: UnsafeMutablePointer<Atomic<Int>>, shardCount: Int,
         mailboxes: UnsafeMutablePointer<Mailbox>, wakeFlags: UnsafeMutablePointer<WakeFlag>,
-        wakers: UnsafeMutablePointer<Waker>, figures: UnsafeMutablePointer<ShardFigures>,
+        wakers: UnsafeMutablePointer<Waker>, metrics: UnsafeMutablePointer<ShardMetrics>,
         facts: NodeFacts, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int
     ) {
         unsafe self.shardConnections = unsafe shardConnections
@@ -95,7 +95,7 @@ import Synchronization
         unsafe self.mailboxes = unsafe mailboxes
         unsafe self.wakeFlags = unsafe wakeFlags
         unsafe self.wakers = unsafe wakers
-        unsafe self.figures = unsafe figures
+        unsafe self.metrics = unsafe metrics
         self.facts = facts
         unsafe loaded = .allocate(capacity: shardCount)
         clientMemory = ClientMemory(bytesMax: clientBytesMax)

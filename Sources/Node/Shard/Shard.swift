@@ -37,14 +37,14 @@ import Wire
     /// Messages between this shard and the others, and the replies that are pending.
     var mail: Mail
     /// The subscribers, and the changes that are still to be sent to them.
-    var streams: Streams
+    var live: Live
     /// Identifies who sends a request, and limits how many requests they may send.
     var accounts: ShardAccounts
     /// State that all HTTP connections share.
     var http: HTTPState
     /// State that all RESP connections share.
     let resp: UnsafeMutablePointer<RESPState>
-    var figures: Figures
+    var metrics: Metrics
 
     /// The store is behind a pointer, so that a command can use it without the shard.
     var store: Store {
@@ -107,16 +107,16 @@ import Wire
         self.mail = mail
         unsafe storePlace = store
         peers = Peers(start.exchange)
-        streams = unsafe Streams(start, store.pointee.feed)
+        live = unsafe Live(start, store.pointee.feed)
         accounts = ShardAccounts(start)
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
         unsafe resp = .allocate(capacity: 1)
         unsafe resp.initialize(
             to: RESPState(
                 shard: start.number, hashing: KeyHash(seed: start.keyspace.seed),
-                tunables: start.state.pointee.desk.tunables,
+                tunables: start.state.pointee.redisAdmin.tunables,
                 countedIn: start.state.pointee.clientMemory))
-        figures = unsafe Figures(shown: start.state.pointee.figures[start.number])
+        metrics = unsafe Metrics(shown: start.state.pointee.metrics[start.number])
     }
 
     // MARK: The loop
@@ -179,7 +179,7 @@ import Wire
             endSubscriptions()
             if !store.heldTables.isEmpty { releaseHeldTables() }
             giveMemoryBack()
-            publishFigures()
+            publishMetrics()
         }
         store.finishJournal()
     }
@@ -269,7 +269,7 @@ import Wire
     private mutating func act(on completion: Completion) {
         switch completion.kind {
         case .received:
-            figures.tally.receivedBytes &+= UInt64(truncatingIfNeeded: completion.result)
+            metrics.counters.receivedBytes &+= UInt64(truncatingIfNeeded: completion.result)
             received(
                 transport.line(completion.index), buffer: completion.buffer,
                 count: Int(completion.result))
@@ -302,10 +302,10 @@ import Wire
     /// Releases memory to the kernel that was not used for a second, as after a burst of
     /// connections.
     private mutating func giveMemoryBack() {
-        let frameBytes = streams.audience.frames.bytesInUse
-        if frameBytes != streams.audience.countedFrameBytes {
-            clientMemory.hold(frameBytes - streams.audience.countedFrameBytes)
-            streams.audience.countedFrameBytes = frameBytes
+        let frameBytes = live.subscribers.frames.bytesInUse
+        if frameBytes != live.subscribers.countedFrameBytes {
+            clientMemory.hold(frameBytes - live.subscribers.countedFrameBytes)
+            live.subscribers.countedFrameBytes = frameBytes
         }
         if !replyMemory.texts.isEmpty, turn.nowMs >= replyMemory.texts.dueMs {
             replyMemory.texts.dropUnused(nowMs: turn.nowMs)
@@ -317,7 +317,7 @@ import Wire
         guard turn.nowMs >= due else { return }
         let buffersLeft = transport.driver.giveBack(most: Self.releasedPerTurnMax)
         let blocksLeft = transport.pool.giveBack(most: Self.releasedPerTurnMax)
-        let framesLeft = streams.audience.frames.giveBack(
+        let framesLeft = live.subscribers.frames.giveBack(
             most: Self.releasedPerTurnMax * 4, freed: &transport.freedFrames)
         if buffersLeft || blocksLeft || framesLeft {
             transport.giveBackDueMs = turn.nowMs + 1
@@ -332,7 +332,7 @@ import Wire
 
     private var mayGiveBack: Bool {
         transport.driver.mayGiveBack || transport.pool.mayGiveBack
-            || streams.audience.frames.mayGiveBack
+            || live.subscribers.frames.mayGiveBack
     }
 
     // MARK: Ending

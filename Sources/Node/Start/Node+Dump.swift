@@ -10,7 +10,7 @@ public import Options
 /// from it. No node may run in the directory.
 extension Node {
     public static func importDump(_ path: String, _ configuration: Configuration) -> Int32 {
-        carryOut { () throws(LoadFailure) in
+        exitStatus { () throws(LoadFailure) in
             let directory = try open(configuration)
             let log = Logger(configuration)
             let outcome = try DumpImport(
@@ -29,7 +29,7 @@ extension Node {
     }
 
     public static func exportDump(_ path: String, _ configuration: Configuration) -> Int32 {
-        carryOut { () throws(LoadFailure) in
+        exitStatus { () throws(LoadFailure) in
             guard unsafe access(configuration.dir, F_OK) == 0 else {
                 throw LoadFailure("there is no directory \(configuration.dir); give --dir")
             }
@@ -66,7 +66,7 @@ extension Node {
     /// The exit status if some records were left out, so that a script can notice it.
     private static var leftOutCode: Int32 { 3 }
 
-    private static func carryOut(_ body: () throws(LoadFailure) -> Int32) -> Int32 {
+    private static func exitStatus(_ body: () throws(LoadFailure) -> Int32) -> Int32 {
         do throws(LoadFailure) {
             return try body()
         } catch {

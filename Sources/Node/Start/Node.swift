@@ -68,13 +68,13 @@ public enum Node {
             host: configuration.listen.host, port: configuration.listen.port)
         let listener = try Listener.listen(on: address)
         let respListener = try listenForRESP(configuration)
-        var door = try ClusterDoor(
+        var bootstrap = try ClusterBootstrap(
             configuration, nodeID: directory.nodeID, bound: listener.address,
             directory: directory.path, log: log, whyUnreadable: TokenKeys.whyUnreadable)
-        let cluster = try door.enter()
-        configuration = door.configuration
+        let cluster = try bootstrap.enter()
+        configuration = bootstrap.configuration
         // Loading needs this option. A conflict is reported later: CONFIG SET may have settled it.
-        _ = configuration.takeOver(door.savedRules, of: [.eviction])
+        _ = configuration.takeOver(bootstrap.savedRules, of: [.eviction])
         var keyspace = try keyspaceSettings(
             configuration, shardCount: shardCount, seed: KeyspaceSeed.open(directory.path))
         if let cluster { keyspace.share(as: cluster.origin) }
@@ -146,7 +146,7 @@ public enum Node {
         let contentTypes = ContentTypes(seed: keyspace.seed)
         let usage = UsageCounters(shards: shardCount)
         let signingKey: [UInt8]
-        if let file = cluster ?? (configuration.jwtSecret == nil ? door.alone : nil) {
+        if let file = cluster ?? (configuration.jwtSecret == nil ? bootstrap.alone : nil) {
             signingKey = file.signingKey
         } else {
             signingKey = try SigningKey.open(
@@ -172,7 +172,7 @@ public enum Node {
             disk, in: directory.path, configuration, wakers: wakers)
         let exchange = try ClusterExchange(
             shardWakers: wakers, cluster: cluster)
-        unsafe state.pointee.desk.set(.cluster, cluster != nil)
+        unsafe state.pointee.redisAdmin.set(.cluster, cluster != nil)
         let report = ShardReport(expecting: shardCount)
         let listenerFD = listener.release()
         for number in 0..<shardCount {
@@ -195,14 +195,14 @@ public enum Node {
             shardCount: shardCount, keyspace: keyspace,
             registry: registry, owners: owners, contentTypes: contentTypes,
             credentials: accounts.shared, signals: signals,
-            stampMin: (cluster ?? door.alone)?.reserved ?? Stamp(rawValue: 0), log: log)
+            stampMin: (cluster ?? bootstrap.alone)?.reserved ?? Stamp(rawValue: 0), log: log)
         let dump = DumpFile(
             path: durability.dumpPath, limits: dumpLimits(configuration))
         do throws(LoadFailure) {
             try DumpImport(disk: disk, directory: directory.path, file: dump, log: log)
                 .runAtFirstStart()
             let loaded = try loading.load()
-            if let conflict = configuration.takeOver(door.savedRules + loaded.rules) {
+            if let conflict = configuration.takeOver(bootstrap.savedRules + loaded.rules) {
                 throw LoadFailure(conflict)
             }
             options.begin(with: configuration, registry)
@@ -227,7 +227,7 @@ public enum Node {
         }
         try database?.start()
         unsafe state.pointee.wakeAll()
-        try door.open(exchange, cluster, signingKey: accounts.jwtKey) { options.current }
+        try bootstrap.open(exchange, cluster, signingKey: accounts.jwtKey) { options.current }
         logWhoGetsIn(settings, options, bound: bound, directory: directory.path, log)
         logWhatStrangersRead(registry, log)
         let home = homePage(at: bound, scheme: configuration.requiresTLS ? "https" : "http")
@@ -242,7 +242,7 @@ public enum Node {
             drainMs = min(drainMs, finishingMsMax)
         }
         unsafe drain(state, report, signals, timeoutMs: drainMs, log)
-        exchange.stop(withinMs: ClusterDoor.stopMs)
+        exchange.stop(withinMs: ClusterBootstrap.stopMs)
         database?.stop()
         durability.snapshotter?.close()
         log.info("stopped", ("addr", bound))

@@ -110,7 +110,7 @@ extension Shard {
             takeCommon(isStream: isStream)
             ? nil : ConnectionLimit.Reserved(network: network, isListener: true)
         if let place, !limit(isStream: isStream).take(place) {
-            figures.tally.connectionsRefused &+= 1
+            metrics.counters.connectionsRefused &+= 1
             return false
         }
         limit(isStream: isStream).give(held)

@@ -37,15 +37,15 @@ import TLS
 extension Transport {
     /// Sends bytes, which must stay valid until the send completes. True: it completed at once.
     @inline(__always)
-    mutating func send(_ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
+    mutating func sendBytes(_ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
         guard let layer = unsafe line.layer else {
             return unsafe driver.send(line.number, bytes, count: count)
         }
-        return unsafe send(line, bytes, count: count, through: layer)
+        return unsafe sendBytes(line, bytes, count: count, through: layer)
     }
 
     @inline(never)
-    private mutating func send(
+    private mutating func sendBytes(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int,
         through layer: UnsafeMutablePointer<Layer>
     ) -> Bool {

@@ -67,11 +67,11 @@ extension Shard {
         line.deadlineMs = turn.nowMs + settings.idleTimeoutMs
         if isOver {
             transport.refusedCount += 1
-            figures.tally.connectionsRefused &+= 1
+            metrics.counters.connectionsRefused &+= 1
             line.flags.insert(.refused)
             line.deadlineMs = turn.nowMs + ShardSettings.refusedMs
         } else if carrier == nil {
-            figures.tally.connectionsAccepted &+= 1
+            metrics.counters.connectionsAccepted &+= 1
         }
         line.timerMs = line.deadlineMs
         transport.timers.schedule(line.number, at: line.deadlineMs)
@@ -79,7 +79,7 @@ extension Shard {
     }
 
     private mutating func turnAway() -> Line? {
-        figures.tally.connectionsRefused &+= 1
+        metrics.counters.connectionsRefused &+= 1
         connectionEnded()
         return nil
     }

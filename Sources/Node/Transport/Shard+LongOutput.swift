@@ -177,7 +177,7 @@ extension Shard {
 
     // MARK: Texts of records
 
-    /// The JSON of an outcome's record; nil if it fits a message or a block. `carryOut` has checked
+    /// The JSON of an outcome's record; nil if it fits a message or a block. `runWork` has checked
     /// the memory for it.
     mutating func sharedText(_ outcome: Outcome, count: Int) -> SharedBytes? {
         guard count > ReplyMemory.inlineBytesMax, let (form, record) = outcome.recordShown else {

@@ -251,7 +251,7 @@ extension Shard {
         let block = line.firstBlock
         let link = unsafe transport.pool.links + Int(block)
         unsafe link.pointee.start &+= line.sendCount
-        figures.tally.sentBytes &+= UInt64(line.sendCount)
+        metrics.counters.sentBytes &+= UInt64(line.sendCount)
         if unsafe link.pointee.start < link.pointee.end { return }
         if Int(block) >= transport.pool.capacity, continues(block) { return }
         line.firstBlock = unsafe link.pointee.next

@@ -194,7 +194,7 @@ extension Shard {
     /// Whether a connection buffers more output than the small amount that is always allowed.
     private mutating func hasLongOutput(_ line: Line) -> Bool {
         if case .events(let number) = line.stream {
-            let held = unsafe streams.audience.streams.place(number).pointee.heldBytes
+            let held = unsafe live.subscribers.slots.place(number).pointee.heldBytes
             if held > ReplyMemory.copiedBytesMax { return true }
         }
         return line.blockCount >= ShardSettings.streamBlocksMax

@@ -21,7 +21,7 @@ extension Shard {
         let layer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
         unsafe layer.initialize(to: Layer(.secure(session)))
         unsafe line.layer = unsafe layer
-        figures.tally.tlsConnections &+= 1
+        metrics.counters.tlsConnections &+= 1
         unsafe receivedSecured(line, layer, bytes)
         return true
     }
@@ -98,7 +98,7 @@ extension Shard {
         case .handshake, .open: break
         case .ended: peerEnded(line, result: 0)
         case .failed:
-            figures.tally.tlsFailures &+= 1
+            metrics.counters.tlsFailures &+= 1
             // Let the TLS alert reach the client before closing: it explains the error.
             if unsafe layer.pointee.isSending {
                 unsafe layer.pointee.closes = true

@@ -69,7 +69,7 @@ extension Shard {
             for topic in wanted { _ = removeTopic(number, topic) }
         }
         let before = number.map {
-            unsafe Int(streams.audience.streams.place($0).pointee.subscriptionCount)
+            unsafe Int(live.subscribers.slots.place($0).pointee.subscriptionCount)
         }
         guard (before ?? 0) + wanted.count <= SubscribeQuery.topicsMax else {
             return unsafe sendError(
@@ -82,14 +82,14 @@ extension Shard {
             return unsafe sendError(
                 line, id: request.id, .serviceUnavailable, "There are too many subscriptions")
         }
-        unsafe send(line, request.id, .ok)
+        unsafe sendSocketAnswer(line, request.id, .ok)
         startStream(line, listener)
     }
 
     private mutating func listen(
         _ number: UInt32, _ wanted: [Wanted], _ listener: Listener
     ) -> Bool {
-        let stream = unsafe streams.audience.streams.place(number)
+        let stream = unsafe live.subscribers.slots.place(number)
         if listener.needsToken { unsafe stream.pointee.flags.insert(.needsToken) }
         let resume = resumption(number, listener)
         let skipsInitial = listener.skipsInitial && listener.lastID == nil && !listener.hasForeignID
@@ -118,7 +118,7 @@ extension Shard {
             return unsafe sendError(
                 line, id: request.id, .notFound, "There is no such subscription")
         }
-        unsafe send(line, request.id, .ok)
+        unsafe sendSocketAnswer(line, request.id, .ok)
     }
 
     private mutating func topics(of request: SocketRequest, in table: TableNumber) -> [Wanted] {
@@ -147,11 +147,11 @@ extension Shard {
 
     /// Ends a stream's subscription to a topic. False: it has none.
     private mutating func removeTopic(_ number: UInt32, _ topic: Wanted) -> Bool {
-        let stream = unsafe streams.audience.streams.place(number)
+        let stream = unsafe live.subscribers.slots.place(number)
         var previous = TopicIndex.none
         var listener = unsafe stream.pointee.firstSubscription
         while listener != TopicIndex.none {
-            let next = unsafe streams.audience.topics.subscription(listener).pointee.nextOfStream
+            let next = unsafe live.subscribers.topics.subscription(listener).pointee.nextOfStream
             guard isAbout(listener, topic) else {
                 previous = listener
                 listener = next
@@ -160,7 +160,7 @@ extension Shard {
             if previous == TopicIndex.none {
                 unsafe stream.pointee.firstSubscription = next
             } else {
-                unsafe streams.audience.topics.subscription(previous).pointee.nextOfStream = next
+                unsafe live.subscribers.topics.subscription(previous).pointee.nextOfStream = next
             }
             if next == TopicIndex.none { unsafe stream.pointee.lastSubscription = previous }
             unsafe stream.pointee.subscriptionCount -= 1
@@ -171,14 +171,14 @@ extension Shard {
     }
 
     private mutating func isAbout(_ listener: UInt32, _ topic: Wanted) -> Bool {
-        let known = streams.audience.topics.topic(of: listener)
+        let known = live.subscribers.topics.topic(of: listener)
         return unsafe known.table == topic.table && known.isKey == topic.isKey
             && known.bytes.elementsEqual(topic.bytes)
     }
 
     /// Drops a subscription. Answers to its pending requests will be ignored.
-    private mutating func forget(_ listener: UInt32, _ stream: UnsafeMutablePointer<Stream>) {
-        let subscription = unsafe streams.audience.topics.subscription(listener)
+    private mutating func forget(_ listener: UInt32, _ stream: UnsafeMutablePointer<Subscriber>) {
+        let subscription = unsafe live.subscribers.topics.subscription(listener)
         let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
         if !state.isLive {
             var asked: UInt16 = state.isAsked ? 1 : 0
@@ -200,6 +200,6 @@ extension Shard {
         guard case .events(let number) = line.stream else {
             return false
         }
-        return unsafe streams.audience.streams.place(number).pointee.firstPiece != Slab<Piece>.none
+        return unsafe live.subscribers.slots.place(number).pointee.firstPiece != Slab<Piece>.none
     }
 }

@@ -16,7 +16,9 @@ extension Shard {
         switch unsafe session.pointee.purpose {
         case .events: break
         case .echo:
-            guard unsafe send(line, isText ? .text : .bytes, message) else { return close(line) }
+            guard unsafe sendMessage(line, isText ? .text : .bytes, message) else {
+                return close(line)
+            }
         case .operations:
             guard isText else {
                 return unsafe fail(
@@ -30,7 +32,7 @@ extension Shard {
                     return unsafe sendError(
                         line, id: request.id, .tooManyRequests, ErrorText.overRate)
                 }
-                unsafe carryOut(line, session, request)
+                unsafe runSocketRequest(line, session, request)
             case .refused(let id, let sentence):
                 unsafe sendError(line, id: id, .badRequest, sentence)
             }
@@ -38,7 +40,7 @@ extension Shard {
     }
 
     /// Sends one message in one frame. False: there is no memory for it.
-    mutating func send(
+    mutating func sendMessage(
         _ line: Line, _ kind: WebSocketFrame.Kind, _ message: UnsafeRawBufferPointer
     ) -> Bool {
         guard hasReplyRoom(line) else { return false }
@@ -55,7 +57,7 @@ extension Shard {
 
     // MARK: Operations
 
-    private mutating func carryOut(
+    private mutating func runSocketRequest(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ request: SocketRequest
     ) {
@@ -63,7 +65,7 @@ extension Shard {
         var work = unsafe TableWork(
             kind: .get, asker: asker, table: 0, hash: 0, key: request.key)
         switch request.operation {
-        case .ping: return unsafe send(line, request.id, .ok)
+        case .ping: return unsafe sendSocketAnswer(line, request.id, .ok)
         case .auth: return unsafe renew(line, session, request)
         case .keys: return unsafe list(line, session, request, work)
         case .subscribe: return unsafe subscribe(line, session, request)
@@ -88,7 +90,7 @@ extension Shard {
         guard let table = unsafe store.table(request.table, for: asker, writes: work.kind == .put)
         else {
             if work.kind != .put, unsafe confirmsAbsence(line, session, request) { return }
-            return unsafe send(
+            return unsafe sendSocketAnswer(
                 line, request.id,
                 work.kind == .put ? store.tableRefusal(request.table, asker) : .keyNotFound)
         }
@@ -99,7 +101,7 @@ extension Shard {
         switch submit(work, from: line, ticket: { unsafe $0.ask(line, session, id) }) {
         case .done(let outcome):
             if outcome.position > 0 { line.revealedTurn = turn.number }
-            unsafe send(line, id, outcome)
+            unsafe sendSocketAnswer(line, id, outcome)
         case .pending: break
         case .busy: unsafe sendError(line, id: id, .serviceUnavailable, .tooBusy)
         }
@@ -176,11 +178,11 @@ extension Shard {
         }
         unsafe session.pointee.credential = credential
         if case .events(let number) = line.stream {
-            let stream = unsafe streams.audience.streams.place(number)
+            let stream = unsafe live.subscribers.slots.place(number)
             unsafe stream.pointee.credential = credential
             unsafe stream.pointee.flags.remove(.isExpiring)
         }
-        unsafe send(line, request.id, .ok)
+        unsafe sendSocketAnswer(line, request.id, .ok)
         settle(line)
     }
 
@@ -239,7 +241,7 @@ extension Shard {
         else { return }
         if hasReplyRoom(transport.line(index)) {
             unsafe question.withID { id in
-                unsafe send(
+                unsafe sendSocketAnswer(
                     transport.line(index), SocketAnswer(id: id, status: status, body: body), long)
             }
         } else {
@@ -252,7 +254,8 @@ extension Shard {
     // MARK: Answers
 
     /// `long` contains the answer's body, if that is sent from shared memory.
-    mutating func send(_ line: Line, _ answer: SocketAnswer, _ long: SharedBytes? = nil) {
+    mutating func sendSocketAnswer(_ line: Line, _ answer: SocketAnswer, _ long: SharedBytes? = nil)
+    {
         var writer = writer(line)
         WebSocketFrame.head(.text, answer.byteCount, into: &writer)
         answer.writeHead(into: &writer)
@@ -278,29 +281,31 @@ extension Shard {
     }
 
     /// Sends an answer that has only a status.
-    mutating func send(
+    mutating func sendSocketAnswer(
         _ line: Line, _ id: UnsafeRawBufferPointer, _ status: HTTPStatus
     ) {
-        unsafe send(
+        unsafe sendSocketAnswer(
             line,
             SocketAnswer(
                 id: id, status: status, body: UnsafeRawBufferPointer(start: nil, count: 0)))
     }
 
-    private mutating func send(_ line: Line, _ id: UnsafeRawBufferPointer, _ outcome: Outcome) {
+    private mutating func sendSocketAnswer(
+        _ line: Line, _ id: UnsafeRawBufferPointer, _ outcome: Outcome
+    ) {
         let count = outcome.bodyCount(store.owners)
         // The request's decoded text is no longer needed, so the scratch memory can be reused.
         if count <= HTTPState.scratchBytes {
             var writer = unsafe ByteWriter(http.scratch, capacity: count)
             outcome.writeBody(store.owners, into: &writer)
-            return unsafe send(
+            return unsafe sendSocketAnswer(
                 line,
                 SocketAnswer(
                     id: id, status: outcome.status,
                     body: UnsafeRawBufferPointer(writer.written)))
         }
         if let long = sharedText(outcome, count: count) {
-            return unsafe send(
+            return unsafe sendSocketAnswer(
                 line, SocketAnswer(id: id, status: outcome.status, body: long.bytes), long)
         }
         let body = UnsafeMutableRawBufferPointer.allocate(byteCount: count, alignment: 8)
@@ -309,7 +314,7 @@ extension Shard {
             body.baseAddress.unsafelyUnwrapped.assumingMemoryBound(to: UInt8.self),
             capacity: count)
         outcome.writeBody(store.owners, into: &writer)
-        unsafe send(
+        unsafe sendSocketAnswer(
             line,
             SocketAnswer(id: id, status: outcome.status, body: UnsafeRawBufferPointer(body)))
     }
@@ -323,7 +328,7 @@ extension Shard {
             var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: count)
             sentence.write(into: &writer)
             let body = unsafe UnsafeRawBufferPointer(writer.written)
-            unsafe send(line, SocketAnswer(id: id, status: status, body: body))
+            unsafe sendSocketAnswer(line, SocketAnswer(id: id, status: status, body: body))
         }
     }
 

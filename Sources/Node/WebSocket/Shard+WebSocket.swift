@@ -72,7 +72,7 @@ extension Shard {
             return false
         }
         var writer = writer(line)
-        figures.tally.countAnswer(.switchingProtocols)
+        metrics.counters.countAnswer(.switchingProtocols)
         HTTPReplyHead.start(.switchingProtocols, keepAlive: true, date: turn.date, into: &writer)
         unsafe WebSocketHandshake.writeAccept(key: request.bytes.bytes.slice(key), into: &writer)
         HTTPReplyHead.finish(into: &writer)
@@ -87,8 +87,8 @@ extension Shard {
         line.session = unsafe .webSocket(session)
         // `Connection: close` applied only to HTTP.
         line.flags.remove(.closeAfterReply)
-        figures.tally.webSocketsOpened &+= 1
-        figures.tally.webSocketsOpen &+= 1
+        metrics.counters.webSocketsOpened &+= 1
+        metrics.counters.webSocketsOpen &+= 1
         if takesNoStreams { unsafe sendGoodbye(to: line, session) }
         return true
     }
@@ -293,7 +293,7 @@ extension Shard {
         if case .events(let number) = line.stream,
             let dueMs = tokenIsDueMs(line), dueMs <= turn.wallMs
         {
-            let stream = unsafe streams.audience.streams.place(number)
+            let stream = unsafe live.subscribers.slots.place(number)
             if unsafe stream.pointee.credential.endsAtMs <= turn.wallMs {
                 return expireStream(line, number)
             }
@@ -341,10 +341,10 @@ extension Shard {
         _ line: Line, _ code: WebSocketCode?, _ reason: StaticString
     ) -> Bool {
         if case .events(let number) = line.stream {
-            send(number, capacity: WebSocketFrame.controlFrameBytesMax) { _, writer in
+            sendEvent(number, capacity: WebSocketFrame.controlFrameBytesMax) { _, writer in
                 WebSocketFrame.close(code, reason, into: &writer)
             }
-            unsafe streams.audience.streams.place(number).pointee.flags.insert(.ended)
+            unsafe live.subscribers.slots.place(number).pointee.flags.insert(.ended)
             stopListening(number)
             makeDirty(line)
             return true
@@ -384,7 +384,7 @@ extension Shard {
     mutating func dropSocket(_ line: Line) {
         guard case .webSocket(let session) = line.session else { return }
         line.session = .http
-        figures.tally.webSocketsOpen &-= 1
+        metrics.counters.webSocketsOpen &-= 1
         unsafe dropMessage(session)
         unsafe session.deinitialize(count: 1)
         unsafe session.deallocate()

@@ -19,7 +19,7 @@ public import Synchronization
 ///    previous snapshot, writes the manifest, and removes files that are no longer needed.
 @safe public final class Snapshotter: @unchecked Sendable {
     /// Results of the snapshots so far.
-    public struct Figures: Sendable {
+    public struct Metrics: Sendable {
         public var taken: UInt64 = 0
         public var failed: UInt64 = 0
         public var bytes = 0
@@ -45,7 +45,7 @@ public import Synchronization
     @safe private struct State {
         var run: Run?
         var manifest: Manifest
-        var figures = Figures()
+        var metrics = Metrics()
         /// After a failure, the next snapshot must not begin before this time.
         var retryMs: UInt64 = 0
         /// Where the log of each shard ends, once the shard has stopped.
@@ -81,7 +81,7 @@ public import Synchronization
         self.worker = worker
     }
 
-    public var figures: Figures { state.withLock { $0.figures } }
+    public var metrics: Metrics { state.withLock { $0.metrics } }
 
     /// Starts a snapshot. False: one is running, or one failed a moment ago.
     @discardableResult
@@ -259,14 +259,14 @@ public import Synchronization
         }
         state.withLock { state in
             if failure == nil, let file = run.file {
-                state.figures.taken += 1
-                state.figures.lastFailed = false
-                state.figures.bytes = file.bytes
-                state.figures.records = file.footer.records
-                state.figures.durationMs = durationMs
+                state.metrics.taken += 1
+                state.metrics.lastFailed = false
+                state.metrics.bytes = file.bytes
+                state.metrics.records = file.footer.records
+                state.metrics.durationMs = durationMs
             } else {
-                state.figures.failed += 1
-                state.figures.lastFailed = true
+                state.metrics.failed += 1
+                state.metrics.lastFailed = true
                 state.retryMs = nowMs + Self.retryAfterMs
             }
             state.run = nil

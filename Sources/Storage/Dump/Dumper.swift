@@ -12,7 +12,7 @@ import Synchronization
 /// nobody waits.
 @safe public final class Dumper: @unchecked Sendable {
     /// Figures about dumps that clients can ask for.
-    public struct Figures: Sendable {
+    public struct Metrics: Sendable {
         /// Successful dumps.
         public var saves: UInt64 = 0
         /// When the last successful dump ended, in seconds since 1970. Before the first one, this
@@ -43,7 +43,7 @@ import Synchronization
 
     @safe private struct State {
         var run: Run?
-        var figures: Figures
+        var metrics: Metrics
     }
 
     public let path: String
@@ -70,17 +70,17 @@ import Synchronization
         unsafe self.signals = unsafe signals
         self.wakers = wakers
         self.log = log
-        state = Guarded(State(figures: Figures(lastSaveS: startedS)))
+        state = Guarded(State(metrics: Metrics(lastSaveS: startedS)))
     }
 
-    public var figures: Figures { state.withLock { $0.figures } }
+    public var metrics: Metrics { state.withLock { $0.metrics } }
 
     /// Begins a dump and returns its number; nil if one is running.
     public func request(at nowMs: UInt64, libraries: [[UInt8]]) -> UInt64? {
         let isStarted = state.withLock { state in
             guard state.run == nil else { return false }
             state.run = Run(missing: shards, beganMs: nowMs)
-            state.figures.beganMs = nowMs
+            state.metrics.beganMs = nowMs
             return true
         }
         guard isStarted else { return nil }
@@ -171,13 +171,13 @@ import Synchronization
         let isGood = failure == nil
         state.withLock { state in
             if isGood {
-                state.figures.saves += 1
-                state.figures.lastSaveS = Int64(Clock.wallMs()) / 1000
-                state.figures.changesSaved = run.changes
+                state.metrics.saves += 1
+                state.metrics.lastSaveS = Int64(Clock.wallMs()) / 1000
+                state.metrics.changesSaved = run.changes
             }
-            state.figures.lastFailed = !isGood
-            state.figures.lastTookMs = tookMs
-            state.figures.beganMs = nil
+            state.metrics.lastFailed = !isGood
+            state.metrics.lastTookMs = tookMs
+            state.metrics.beganMs = nil
             state.run = nil
         }
         unsafe signals.pointee.dumpsEnded.add(1, ordering: .releasing)

@@ -74,7 +74,7 @@ import Wire
             unsafe state.pointee.scripts.running.add(1, ordering: .relaxed)
             if hasWritten { unsafe state.pointee.scripts.written.add(1, ordering: .relaxed) }
         }
-        let busyMs = unsafe state.pointee.desk.busyMs.load(ordering: .relaxed)
+        let busyMs = unsafe state.pointee.redisAdmin.busyMs.load(ordering: .relaxed)
         if busyMs > 0, ms >= busyMs, !isOverdue {
             isOverdue = true
             unsafe state.pointee.scripts.overdue.add(1, ordering: .relaxed)

@@ -71,7 +71,7 @@ extension Shard {
             !transactions.blocksLongWriters
         else { return false }
         return unsafe session.pointee.tracking == nil
-            && !state.pointee.desk.care.contains(.monitors)
+            && !state.pointee.redisAdmin.hooks.contains(.monitors)
     }
 
     /// Runs a script until it ends, or until the first event that only a transaction can handle.

@@ -249,7 +249,7 @@ extension Shard {
             case .calls:
                 switch unsafe verdict(run, transaction) {
                 case .command(let facts):
-                    if unsafe state.pointee.desk.care.contains(.monitors) {
+                    if unsafe state.pointee.redisAdmin.hooks.contains(.monitors) {
                         showToMonitors(facts, run.machine.words, run.context, from: "lua")
                     }
                     if store.hasTrackers {

@@ -11,21 +11,21 @@ extension Shard {
     @inline(__always)
     func isMeasured(_ facts: CommandFacts) -> Bool {
         unsafe !facts.hasOneKey || facts.flags.contains(.walks)
-            || state.pointee.desk.care.contains(.timesAll)
+            || state.pointee.redisAdmin.hooks.contains(.timesAll)
     }
 
     mutating func noteDuration(_ facts: CommandFacts, _ words: RESPWords, since startNs: UInt64) {
         let us = Int((Clock.monotonicNs() &- startNs) / 1000)
-        let desk = unsafe state.pointee.desk
-        let slowUs = desk.slowUs.load(ordering: .relaxed)
-        let latencyMs = desk.latencyMs.load(ordering: .relaxed)
+        let redisAdmin = unsafe state.pointee.redisAdmin
+        let slowUs = redisAdmin.slowUs.load(ordering: .relaxed)
+        let latencyMs = redisAdmin.latencyMs.load(ordering: .relaxed)
         if slowUs >= 0, us >= slowUs, !facts.flags.contains(.skipSlowlog) {
             noteSlow(facts, words, us)
         }
         guard latencyMs > 0, us / 1000 >= latencyMs else { return }
         let event = facts.flags.contains(.fast) ? "fast-command" : "command"
         let sample = Latencies.Sample(timeS: turn.wallMs / 1000, ms: Int64(us / 1000))
-        desk.latencies.withLock { $0.add(event, sample) }
+        redisAdmin.latencies.withLock { $0.add(event, sample) }
     }
 
     @inline(never)
@@ -38,7 +38,7 @@ extension Shard {
             entry.address = unsafe session.pointee.address
             entry.name = unsafe session.pointee.name
         }
-        unsafe state.pointee.desk.slowLog.withLock { $0.add(entry) }
+        unsafe state.pointee.redisAdmin.slowLog.withLock { $0.add(entry) }
     }
 
     /// A command's words for display, without secrets.
@@ -72,12 +72,12 @@ extension Shard {
     // MARK: Commands
 
     mutating func slowLog(_ words: RESPWords, into out: inout RESPWriter) {
-        let desk = unsafe state.pointee.desk
+        let redisAdmin = unsafe state.pointee.redisAdmin
         let name = unsafe words[1]
         if unsafe name.isOption("len") {
-            out.integer(desk.slowLog.withLock { $0.entries.count })
+            out.integer(redisAdmin.slowLog.withLock { $0.entries.count })
         } else if unsafe name.isOption("reset") {
-            desk.slowLog.withLock { $0.removeAll() }
+            redisAdmin.slowLog.withLock { $0.removeAll() }
             out.ok()
         } else if unsafe name.isOption("get") {
             var count = 10
@@ -87,7 +87,7 @@ extension Shard {
                 }
                 count = number < 0 ? Int.max : Int(number)
             }
-            let entries = desk.slowLog.withLock { Array($0.entries.prefix(count)) }
+            let entries = redisAdmin.slowLog.withLock { Array($0.entries.prefix(count)) }
             out.array(entries.count)
             for entry in entries {
                 out.array(6)
@@ -105,13 +105,13 @@ extension Shard {
     }
 
     mutating func latency(_ words: RESPWords, into out: inout RESPWriter) {
-        let desk = unsafe state.pointee.desk
+        let redisAdmin = unsafe state.pointee.redisAdmin
         let name = unsafe words[1]
         let names = (2..<max(2, words.count)).map {
             unsafe String(decoding: words[$0], as: UTF8.self)
         }
         if unsafe name.isOption("latest") {
-            let (events, longest) = desk.latencies.withLock { ($0.events, $0.longest) }
+            let (events, longest) = redisAdmin.latencies.withLock { ($0.events, $0.longest) }
             out.array(events.count)
             for (event, samples) in events.sorted(by: { $0.key < $1.key }) {
                 out.array(4)
@@ -121,7 +121,7 @@ extension Shard {
                 out.integer(longest[event] ?? 0)
             }
         } else if unsafe name.isOption("history") {
-            let samples = desk.latencies.withLock { $0.events[names[0]] ?? [] }
+            let samples = redisAdmin.latencies.withLock { $0.events[names[0]] ?? [] }
             out.array(samples.count)
             for sample in samples {
                 out.array(2)
@@ -129,20 +129,20 @@ extension Shard {
                 out.integer(sample.ms)
             }
         } else if unsafe name.isOption("reset") {
-            out.integer(desk.latencies.withLock { $0.forget(names) })
+            out.integer(redisAdmin.latencies.withLock { $0.forget(names) })
         } else if unsafe name.isOption("doctor") {
-            out.verbatim("txt", doctorText(desk))
+            out.verbatim("txt", doctorText(redisAdmin))
         } else {
             out.help(.latency)
         }
     }
 
-    private func doctorText(_ desk: ServerDesk) -> String {
-        guard desk.latencyMs.load(ordering: .relaxed) > 0 else {
+    private func doctorText(_ redisAdmin: RedisAdminState) -> String {
+        guard redisAdmin.latencyMs.load(ordering: .relaxed) > 0 else {
             return
                 "Nothing is watched. CONFIG SET latency-monitor-threshold 100 notes whatever takes 100 ms.\n"
         }
-        let (events, longest) = desk.latencies.withLock { ($0.events, $0.longest) }
+        let (events, longest) = redisAdmin.latencies.withLock { ($0.events, $0.longest) }
         if events.isEmpty { return "Nothing has taken long since the last reset.\n" }
         return events.sorted { $0.key < $1.key }.map { event, samples in
             let mean = samples.reduce(0) { $0 + $1.ms } / Int64(max(1, samples.count))

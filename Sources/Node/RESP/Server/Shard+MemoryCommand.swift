@@ -26,8 +26,8 @@ extension Shard {
             case .record(let record): out.integer(record.blockBytes)
             }
         case "stats":
-            let figures = memoryFigures()
-            let shown = figures.filter { Int64($0.1) != nil }
+            let metrics = memoryMetrics()
+            let shown = metrics.filter { Int64($0.1) != nil }
             out.map(shown.count)
             for (name, value) in shown {
                 out.bulk(name)

@@ -8,18 +8,18 @@ import Wire
 /// Optional processing of commands: MONITOR shows them, CLIENT PAUSE delays them, and
 /// `CONFIG SET maxmemory` refuses writes earlier.
 extension Shard {
-    enum Care { case carryOut, isAnswered, waits }
+    enum HookVerdict { case proceed, isAnswered, waits }
 
-    /// Called for each command while `ServerCare` is not empty, before the command is queued or
+    /// Called for each command while `CommandHooks` is not empty, before the command is queued or
     /// carried out.
     @inline(never)
     mutating func take(
-        _ care: ServerCare, _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
+        _ hooks: CommandHooks, _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
         _ facts: CommandFacts, _ words: RESPWords
-    ) -> Care {
+    ) -> HookVerdict {
         let resp = unsafe resp
-        if care.contains(.trackers) { unsafe trackReads(session, facts, words) }
-        if care.contains(.paused), unsafe isPaused(session, facts, words) {
+        if hooks.contains(.trackers) { unsafe trackReads(session, facts, words) }
+        if hooks.contains(.paused), unsafe isPaused(session, facts, words) {
             // A command that was copied out of the input cannot be retried.
             if unsafe resp.pointee.mustSend {
                 unsafe resp.pointee.out.error("ERR the node is paused, try again")
@@ -28,7 +28,7 @@ extension Shard {
             unsafe pause(line, session)
             return .waits
         }
-        if care.contains(.narrowMemory), unsafe writesMore(session, facts), isOverMemoryMax() {
+        if hooks.contains(.narrowMemory), unsafe writesMore(session, facts), isOverMemoryMax() {
             if facts.command == .exec {
                 unsafe session.pointee.queue = nil
                 unsafe session.pointee.unwatch()
@@ -45,12 +45,12 @@ extension Shard {
             return .isAnswered
         }
         let verdict =
-            care.contains(.cluster) ? unsafe takeInCluster(line, session, facts, words) : .carryOut
+            hooks.contains(.cluster) ? unsafe takeInCluster(line, session, facts, words) : .proceed
         if verdict == .waits || line.state != .open { return verdict }
         let isQueued =
             unsafe session.pointee.queue != nil && facts.command != .exec
             && facts.command != .discard && facts.command != .multi
-        if care.contains(.monitors), !isQueued { unsafe showToMonitors(session, facts, words) }
+        if hooks.contains(.monitors), !isQueued { unsafe showToMonitors(session, facts, words) }
         return verdict
     }
 
@@ -65,11 +65,11 @@ extension Shard {
     }
 
     mutating func isOverMemoryMax() -> Bool {
-        guard unsafe state.pointee.desk.care.contains(.narrowMemory) else { return false }
+        guard unsafe state.pointee.redisAdmin.hooks.contains(.narrowMemory) else { return false }
         let used = unsafe (0..<state.pointee.shardCount).reduce(0) {
-            unsafe $0 + Int(state.pointee.figures[$1].tally.keyspaceBytes)
+            unsafe $0 + Int(state.pointee.metrics[$1].counters.keyspaceBytes)
         }
-        return unsafe max(1, used) >= state.pointee.desk.memoryMax.load(ordering: .relaxed)
+        return unsafe max(1, used) >= state.pointee.redisAdmin.memoryMax.load(ordering: .relaxed)
     }
 
     // MARK: CLIENT PAUSE
@@ -77,14 +77,14 @@ extension Shard {
     private mutating func isPaused(
         _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
-        let desk = unsafe state.pointee.desk
-        guard turn.nowMs < desk.pausedUntilMs.load(ordering: .relaxed) else {
-            desk.set(.paused, false)
+        let redisAdmin = unsafe state.pointee.redisAdmin
+        guard turn.nowMs < redisAdmin.pausedUntilMs.load(ordering: .relaxed) else {
+            redisAdmin.set(.paused, false)
             return false
         }
         // The client that paused the node must be able to unpause it.
         if facts.command == .client || facts.command == .info { return false }
-        if desk.pausesReads.load(ordering: .relaxed) { return true }
+        if redisAdmin.pausesReads.load(ordering: .relaxed) { return true }
         guard let queue = unsafe session.pointee.queue else { return isPausedWrite(facts, words) }
         guard facts.command == .exec else { return false }
         return queue.entries.indices.contains { number in
@@ -112,7 +112,7 @@ extension Shard {
     var pauseEndsMs: UInt64? {
         mutating get {
             guard unsafe !resp.pointee.paused.isEmpty else { return nil }
-            return unsafe state.pointee.desk.pausedUntilMs.load(ordering: .relaxed)
+            return unsafe state.pointee.redisAdmin.pausedUntilMs.load(ordering: .relaxed)
         }
     }
 
@@ -133,10 +133,10 @@ extension Shard {
 
     /// CLIENT PAUSE and UNPAUSE.
     mutating func pauseClients(_ words: RESPWords, into out: inout RESPWriter) {
-        let desk = unsafe state.pointee.desk
+        let redisAdmin = unsafe state.pointee.redisAdmin
         guard unsafe words[1].isOption("pause") else {
-            desk.pausedUntilMs.store(0, ordering: .relaxed)
-            desk.set(.paused, false)
+            redisAdmin.pausedUntilMs.store(0, ordering: .relaxed)
+            redisAdmin.set(.paused, false)
             unsafe state.pointee.wakeAll()
             return out.ok()
         }
@@ -153,12 +153,12 @@ extension Shard {
         }
         let until = turn.nowMs &+ UInt64(min(ms, 1 << 50))
         // A second pause never shortens the first, and never unpauses reads.
-        let isOn = desk.care.contains(.paused)
-        let before = isOn ? desk.pausedUntilMs.load(ordering: .relaxed) : 0
-        desk.pausedUntilMs.store(max(before, until), ordering: .relaxed)
-        let readsToo = isOn && desk.pausesReads.load(ordering: .relaxed)
-        desk.pausesReads.store(pausesReads || readsToo, ordering: .relaxed)
-        desk.set(.paused, true)
+        let isOn = redisAdmin.hooks.contains(.paused)
+        let before = isOn ? redisAdmin.pausedUntilMs.load(ordering: .relaxed) : 0
+        redisAdmin.pausedUntilMs.store(max(before, until), ordering: .relaxed)
+        let readsToo = isOn && redisAdmin.pausesReads.load(ordering: .relaxed)
+        redisAdmin.pausesReads.store(pausesReads || readsToo, ordering: .relaxed)
+        redisAdmin.set(.paused, true)
         out.ok()
     }
 
@@ -171,9 +171,9 @@ extension Shard {
             unsafe session.pointee.isMonitor = true
             let resp = unsafe resp
             unsafe resp.pointee.monitors.insert(line.number)
-            let desk = unsafe state.pointee.desk
-            desk.monitors.add(1, ordering: .relaxed)
-            desk.set(.monitors, true)
+            let redisAdmin = unsafe state.pointee.redisAdmin
+            redisAdmin.monitors.add(1, ordering: .relaxed)
+            redisAdmin.set(.monitors, true)
         }
         out.ok()
     }
@@ -183,9 +183,9 @@ extension Shard {
         unsafe session.pointee.isMonitor = false
         let resp = unsafe resp
         unsafe resp.pointee.monitors.remove(line.number)
-        let desk = unsafe state.pointee.desk
-        if desk.monitors.subtract(1, ordering: .sequentiallyConsistent).newValue == 0 {
-            desk.set(.monitors, false)
+        let redisAdmin = unsafe state.pointee.redisAdmin
+        if redisAdmin.monitors.subtract(1, ordering: .sequentiallyConsistent).newValue == 0 {
+            redisAdmin.set(.monitors, false)
         }
     }
 

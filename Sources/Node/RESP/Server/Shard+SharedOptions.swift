@@ -64,7 +64,7 @@ extension Shard {
         guard line.state == .open, let change = optionChange(words) else { return true }
         if line.pendingCount > 0, unsafe !resp.pointee.mustSend { return false }
         guard mail.pending.hasFreeForRequest, mayWaitForCluster else {
-            _ = refuse(Self.busy)
+            _ = refuseCommand(Self.busy)
             return true
         }
         countCommand(facts)

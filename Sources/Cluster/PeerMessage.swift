@@ -1,0 +1,203 @@
+public import Keyspace
+
+/// What a member says about itself. The others do not wait for one that is sick.
+public enum Health: UInt8, Sendable {
+    case well
+    /// It is slow to apply the others' changes.
+    case behind
+    case diskFull, clock
+    /// It has left a request for the home unanswered.
+    case overdue
+
+    public var isSick: Bool { self != .well && self != .behind }
+}
+
+/// A short live message from one member to another. It may be lost, so the asking side repeats it.
+public enum PeerMessage: Equatable, Sendable {
+    /// The sender wants to be the home.
+    case ask(Ask)
+    case grant(Grant)
+    /// The sender wants the receiver's grant to last longer.
+    case renew(Ask)
+    case renewed(ticket: UInt64, askedMs: Int64)
+    /// Sent with each heartbeat.
+    case health(Health, ClusterClock.Reading)
+    /// The sender wants an acknowledgement of its chain up to this mark.
+    case check(Mark)
+    /// The sender has applied the receiver's chain up to this mark. For `bypass`, see `Promises`.
+    case receipt(Mark, bypass: UInt64)
+    /// The sender is shutting down. Peers need not wait for it.
+    case farewell
+    /// Asks the receiver for a position in its chain that covers all its acknowledged writes.
+    case askEnd(id: UInt64)
+    case end(id: UInt64, Mark)
+    /// How many subscribers does a key have on the receiver?
+    case askSubscribers(id: UInt64, table: [UInt8], key: [UInt8])
+    case subscribers(id: UInt64, UInt32)
+    /// The sender has a gap in the receiver's chain.
+    case resend(after: Mark)
+    /// The sender has waited since this sequence to append to the strong log.
+    case claimTurn(since: UInt64)
+    /// The sender has the strong log on its disk up to here.
+    case synced(sequence: UInt64)
+    /// These members form a new cluster, whose strong writes come after the stamp.
+    case regroup(Membership, after: Stamp)
+    /// Does the receiver have these versions, or newer ones, on its disk? If not, it stays silent.
+    case askVersions(id: UInt64, [Entry])
+    case hasVersions(id: UInt64)
+
+    public func packed(from sender: Origin) -> [UInt8] {
+        var packer = Packer()
+        packer.put(Batch.format)
+        packer.put(sender)
+        switch self {
+        case .ask(let ask):
+            packer.put(UInt8(1))
+            packer.put(ask)
+        case .grant(let grant):
+            packer.put(UInt8(2))
+            packer.put(grant)
+        case .check(let mark):
+            packer.put(UInt8(3))
+            packer.put(mark)
+        case .receipt(let mark, let bypass):
+            packer.put(UInt8(4))
+            packer.put(mark)
+            packer.put(bypass)
+        case .farewell: packer.put(UInt8(5))
+        case .askEnd(let id):
+            packer.put(UInt8(6))
+            packer.put(id)
+        case .end(let id, let mark):
+            packer.put(UInt8(7))
+            packer.put(id)
+            packer.put(mark)
+        case .askSubscribers(let id, let table, let key):
+            packer.put(UInt8(8))
+            packer.put(id)
+            packer.put(table)
+            packer.put(key)
+        case .subscribers(let id, let count):
+            packer.put(UInt8(9))
+            packer.put(id)
+            packer.put(count)
+        case .resend(let mark):
+            packer.put(UInt8(10))
+            packer.put(mark)
+        case .claimTurn(let sequence):
+            packer.put(UInt8(11))
+            packer.put(sequence)
+        case .synced(let sequence):
+            packer.put(UInt8(12))
+            packer.put(sequence)
+        case .regroup(let membership, let stamp):
+            packer.put(UInt8(13))
+            packer.put(membership.packed)
+            packer.put(stamp)
+        case .askVersions(let id, let versions):
+            packer.put(UInt8(14))
+            packer.put(id)
+            packer.put(versions)
+        case .hasVersions(let id):
+            packer.put(UInt8(15))
+            packer.put(id)
+        case .renew(let ask):
+            packer.put(UInt8(16))
+            packer.put(ask)
+        case .renewed(let ticket, let askedMs):
+            packer.put(UInt8(17))
+            packer.put(ticket)
+            packer.put(askedMs)
+        case .health(let health, let clocks):
+            packer.put(UInt8(18))
+            packer.put(health.rawValue)
+            for time in [clocks.systemMs, clocks.usedMs, clocks.stampMs] { packer.put(time) }
+        }
+        return packer.bytes
+    }
+
+    /// Decodes a note. nil: the bytes are not a note that this version understands.
+    public static func unpack(_ bytes: [UInt8]) -> (sender: Origin, note: PeerMessage)? {
+        var from = Unpacker(bytes)
+        guard from.take(UInt8.self) == Batch.format else { return nil }
+        let sender = from.take(Origin.self)
+        let note: PeerMessage
+        switch from.take(UInt8.self) {
+        case 1: note = .ask(from.takeAsk())
+        case 2: note = .grant(from.takeGrant())
+        case 3: note = .check(from.takeMark())
+        case 4: note = .receipt(from.takeMark(), bypass: from.left > 0 ? from.take(UInt64.self) : 0)
+        case 5: note = .farewell
+        case 6: note = .askEnd(id: from.take(UInt64.self))
+        case 7: note = .end(id: from.take(UInt64.self), from.takeMark())
+        case 8:
+            note = .askSubscribers(
+                id: from.take(UInt64.self), table: from.takeBytes(), key: from.takeBytes())
+        case 9: note = .subscribers(id: from.take(UInt64.self), from.take(UInt32.self))
+        case 10: note = .resend(after: from.takeMark())
+        case 11: note = .claimTurn(since: from.take(UInt64.self))
+        case 12: note = .synced(sequence: from.take(UInt64.self))
+        case 13:
+            guard let membership = Membership(packed: from.takeBytes()) else { return nil }
+            note = .regroup(membership, after: from.takeStamp())
+        case 14: note = .askVersions(id: from.take(UInt64.self), from.takeEntries())
+        case 15: note = .hasVersions(id: from.take(UInt64.self))
+        case 16: note = .renew(from.takeAsk())
+        case 17: note = .renewed(ticket: from.take(UInt64.self), askedMs: from.take(Int64.self))
+        case 18:
+            note = .health(
+                Health(rawValue: from.take(UInt8.self)) ?? .behind,
+                .init(
+                    systemMs: from.take(Int64.self), usedMs: from.take(Int64.self),
+                    stampMs: from.take(Int64.self)))
+        default: return nil
+        }
+        return from.isWhole ? (sender, note) : nil
+    }
+}
+
+extension Packer {
+    fileprivate mutating func put(_ ask: Ask) {
+        put(ask.ticket)
+        put(ask.without)
+        for time in [ask.sentMs, ask.leaseMs, ask.stampMs] { put(time) }
+    }
+
+    fileprivate mutating func put(_ grant: Grant) {
+        put(grant.ticket)
+        put(UInt32(grant.marks.count))
+        for (origin, mark) in grant.marks {
+            put(origin)
+            put(mark)
+        }
+        put(grant.askedMs)
+        put(grant.afterMs)
+        put(grant.bypass)
+    }
+}
+
+/// The notes of a version without leases end early.
+extension Unpacker {
+    fileprivate mutating func takeAsk() -> Ask {
+        var ask = Ask(ticket: take(UInt64.self))
+        guard left > 0 else { return ask }
+        ask.without = takeBytes()
+        ask.sentMs = take(Int64.self)
+        ask.leaseMs = take(Int64.self)
+        ask.stampMs = take(Int64.self)
+        return ask
+    }
+
+    fileprivate mutating func takeGrant() -> Grant {
+        var grant = Grant(ticket: take(UInt64.self), marks: [:])
+        for _ in 0..<takeCount(bytesMin: 13) {
+            let origin = take(Origin.self)
+            grant.marks[origin] = takeMark()
+        }
+        guard left > 0 else { return grant }
+        grant.askedMs = take(Int64.self)
+        grant.afterMs = take(Int64.self)
+        grant.bypass = take(UInt64.self)
+        return grant
+    }
+}

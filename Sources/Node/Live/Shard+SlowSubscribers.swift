@@ -1,0 +1,64 @@
+import Keyspace
+import Machine
+import Wire
+
+/// Subscribers that read more slowly than events come: they skip events and get the newest state later.
+extension Shard {
+    /// The stream's buffer is full. It does not get this event, but the newest state later.
+    mutating func markStale(
+        _ frame: UnsafeMutablePointer<Frame>, to listener: UInt32, _ number: UInt32
+    ) {
+        let stream = unsafe live.subscribers.slots.place(number)
+        let subscription = unsafe live.subscribers.topics.subscription(listener)
+        unsafe stream.pointee.skipped &+= 1 &+ frame.pointee.skipped
+        unsafe stream.pointee.flags.insert(.lagging)
+        unsafe stream.pointee.flags.remove(.isCurrent)
+        metrics.counters.eventsConflated &+= 1
+        if live.subscribers.topics.topic(of: listener).isKey {
+            unsafe subscription.pointee.state = SubscriptionState(waitingFor: .stale).rawValue
+            unsafe stream.pointee.pending += 1
+            return
+        }
+        var catchUp: CatchUp
+        if let note = unsafe CatchUp.of(subscription) {
+            // The subscription was in a listing or a replay, which has to restart as well.
+            guard note.missing == .stale else { return restart(number) }
+            catchUp = note
+        } else {
+            catchUp = CatchUp(.stale, shards: 0)
+            unsafe catchUp.attach(to: subscription)
+            unsafe subscription.pointee.state = SubscriptionState(waitingFor: .stale).rawValue
+            unsafe stream.pointee.pending += 1
+        }
+        let key = unsafe Array(FramePool.key(frame))
+        if catchUp.stale.updateValue(0, forKey: key) == nil { catchUp.staleBytes += key.count }
+        if catchUp.stale.count > CatchUp.staleKeysMax || catchUp.staleBytes > CatchUp.staleBytesMax
+        {
+            restart(number)
+        }
+    }
+
+    /// Restarts a stream from the present state, and notifies its client.
+    mutating func restart(_ number: UInt32) {
+        let stream = unsafe live.subscribers.slots.place(number)
+        metrics.counters.streamsReset &+= 1
+        var listener = unsafe stream.pointee.firstSubscription
+        var count: UInt16 = 0
+        while listener != TopicIndex.none {
+            let subscription = unsafe live.subscribers.topics.subscription(listener)
+            unsafe subscription.pointee.state = SubscriptionState(waitingFor: .records).rawValue
+            unsafe CatchUp.release(subscription)
+            if !live.subscribers.topics.topic(of: listener).isKey {
+                let shards = unsafe state.pointee.shardCount
+                unsafe CatchUp(.records, shards: shards).attach(to: subscription)
+            }
+            count += 1
+            listener = unsafe subscription.pointee.nextOfStream
+        }
+        unsafe stream.pointee.pending = count
+        unsafe stream.pointee.asked = 0
+        unsafe stream.pointee.skipped = 0
+        unsafe stream.pointee.flags.subtract([.lagging, .isCurrent])
+        sendControl(number, "reset")
+    }
+}

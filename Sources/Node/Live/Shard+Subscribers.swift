@@ -1,0 +1,512 @@
+import Accounts
+import HTTPAPI
+import Storage
+import Glibc
+import Keyspace
+import Machine
+import Wire
+
+/// The life of a stream: opened on a connection, kept alive, ended.
+extension Shard {
+    /// The reconnect delay that the node sends to clients, and its jitter.
+    private static let retryMs: UInt64 = 2_000
+    private static let retrySpreadMs: UInt64 = 500
+    /// The reconnect delay and jitter when the node has no room for the stream.
+    private static let retryFullMs: UInt64 = 1_000
+    private static let retryFullSpreadMs: UInt64 = 9_000
+    /// The reconnect delay and jitter at shutdown. They are short, because another node, or this
+    /// one after a restart, is available soon.
+    private static let retryByeMs: UInt64 = 200
+    private static let retryByeSpreadMs: UInt64 = 1_800
+
+    /// A topic that a client wants to subscribe to.
+    struct Wanted {
+        let table: TableNumber
+        let isKey: Bool
+        let bytes: [UInt8]
+    }
+
+    /// The credential and options of a subscribing client.
+    struct Listener {
+        var credential = Credential()
+        var needsToken = false
+        /// The reply's head waits for the keys' shards, which know the owners of the records.
+        var mustAsk = false
+        var skipsInitial = false
+        /// The last event id that the client has received.
+        var lastID: EventID.Parsed? = nil
+        /// The client sent a last id that is not valid.
+        var hasForeignID = false
+        /// The client's network, whose share of the shard's subscriptions is charged: see
+        /// `IPAddress.network`.
+        var network: UInt64 = 0
+    }
+
+    // MARK: Opening
+
+    /// Opens a stream on a connection. False: there are too many.
+    mutating func openStream(
+        _ line: Line, format: Subscriber.Format, _ wanted: [Wanted], _ listener: Listener,
+        mayGrow: Bool = false
+    ) -> Bool {
+        guard mayListen(line, from: listener.network) else { return false }
+        var flags: Subscriber.Flags = []
+        if listener.needsToken { flags.insert(.needsToken) }
+        if listener.mustAsk { flags.insert(.headWaits) }
+        if listener.skipsInitial { flags.insert(.skipsInitial) }
+        let isOne = unsafe !mayGrow || state.pointee.shardCount == 1
+        let shard = isOne ? shardOfAll(wanted) : Subscriber.spansShards
+        guard
+            let number = unsafe live.subscribers.slots.take(
+                Subscriber(
+                    connection: line.number, serial: live.subscribers.nextStreamSerial(),
+                    format: format,
+                    flags: flags, shard: shard, credential: listener.credential,
+                    network: listener.network))
+        else { return false }
+        let stream = unsafe live.subscribers.slots.place(number)
+        if shard == Subscriber.spansShards {
+            let shards = unsafe state.pointee.shardCount
+            let positions = UnsafeMutablePointer<UInt64>.allocate(capacity: shards)
+            unsafe positions.initialize(repeating: 0, count: shards)
+            unsafe stream.pointee.positions = unsafe positions
+        }
+        if format != .webSocket { line.phase = .streaming }
+        line.stream = .events(number)
+        metrics.counters.streamsOpened &+= 1
+        metrics.counters.streamsOpen &+= 1
+        limitSendBuffer(line)
+
+        let resume = resumption(number, listener)
+        // If missed changes can't be replayed, the client gets the present state, even if it asked
+        // for no initial records.
+        let skipsInitial = listener.skipsInitial && listener.lastID == nil && !listener.hasForeignID
+        for topic in wanted {
+            guard listen(number, topic, resume, skipsInitial: skipsInitial) else {
+                dropStream(line)
+                return false
+            }
+        }
+        unsafe stream.pointee.beatMs = turn.nowMs + live.subscribers.roll(settings.heartbeatMs) + 1
+        return true
+    }
+
+    /// Starts a stream once its head is written, or while the head waits for the keys' shards.
+    mutating func startStream(_ line: Line, _ listener: Listener) {
+        guard case .events(let number) = line.stream else {
+            return
+        }
+        let isResumed = resumption(number, listener) != nil
+        if !isResumed, listener.lastID != nil || listener.hasForeignID {
+            sendControl(number, "reset")
+            metrics.counters.streamsReset &+= 1
+        }
+        setStreamDeadline(line, number)
+        askNext(number)
+    }
+
+    /// The one shard that all topics are on, or `spansShards`.
+    private mutating func shardOfAll(_ wanted: [Wanted]) -> UInt16 {
+        if unsafe state.pointee.shardCount == 1 { return UInt16(number) }
+        var found: Int? = nil
+        for topic in wanted {
+            guard topic.isKey else { return Subscriber.spansShards }
+            let shard: Int = unsafe topic.bytes.withUnsafeBytes { bytes in
+                unsafe self.store.shard(of: bytes, in: topic.table)
+            }
+            if let found, found != shard { return Subscriber.spansShards }
+            found = shard
+        }
+        return UInt16(found ?? number)
+    }
+
+    /// Where the replay of each shard's changes begins; nil if not all of them can be replayed.
+    mutating func resumption(
+        _ number: UInt32, _ listener: Listener
+    ) -> [EventID.Position]? {
+        guard let id = listener.lastID, id.origin == live.subscribers.origin else { return nil }
+        let shards = unsafe state.pointee.shardCount
+        for position in id.positions where position.shard >= shards { return nil }
+        let stream = unsafe live.subscribers.slots.place(number)
+        if unsafe stream.pointee.shard == Subscriber.spansShards {
+            for shard in 0..<shards where !id.positions.contains(where: { $0.shard == shard }) {
+                return nil
+            }
+        } else {
+            let shard = unsafe Int(stream.pointee.shard)
+            guard id.positions.contains(where: { $0.shard == shard }) else { return nil }
+        }
+        return id.positions
+    }
+
+    /// Adds a topic to a stream. No event of the topic is sent before its shards have answered.
+    mutating func listen(
+        _ number: UInt32, _ wanted: Wanted, _ resume: [EventID.Position]?, skipsInitial: Bool
+    ) -> Bool {
+        unsafe wanted.bytes.withUnsafeBytes { bytes in
+            let topic = unsafe Topic(
+                wanted.table, isKey: wanted.isKey, bytes, store.keyspace.hashing)
+            let stream = unsafe live.subscribers.slots.place(number)
+            let network = unsafe stream.pointee.network
+            // Behind a proxy, all clients have one address. So a stream always gets its first topic.
+            let isFirst = unsafe stream.pointee.subscriptionCount == 0
+            guard live.subscribers.shares.take(1, for: network, ignoresShare: isFirst) else {
+                return false
+            }
+            guard let listener = live.subscribers.topics.subscribe(topic, number) else {
+                live.subscribers.shares.give(1, from: network)
+                return false
+            }
+            if store.tables[wanted.table].isAwaited {
+                store.registry.listen(to: wanted.table, begins: true)
+            }
+            let subscription = unsafe live.subscribers.topics.subscription(listener)
+            if unsafe stream.pointee.lastSubscription == TopicIndex.none {
+                unsafe stream.pointee.firstSubscription = listener
+            } else {
+                let last = unsafe live.subscribers.topics.subscription(
+                    stream.pointee.lastSubscription)
+                unsafe last.pointee.nextOfStream = listener
+            }
+            unsafe stream.pointee.lastSubscription = listener
+            unsafe stream.pointee.subscriptionCount += 1
+            unsafe stream.pointee.pending += 1
+            unsafe stream.pointee.flags.remove(.isCurrent)
+            let missing: SubscriptionState.Missing =
+                resume != nil ? .replay : skipsInitial ? .fromNow : .records
+            unsafe subscription.pointee.state = SubscriptionState(waitingFor: missing).rawValue
+            let shards = unsafe state.pointee.shardCount
+            if !wanted.isKey || resume != nil {
+                let catchUp = CatchUp(missing, shards: shards)
+                if wanted.isKey {
+                    let own = unsafe store.shard(of: bytes, in: wanted.table)
+                    for other in 0..<shards where other != own {
+                        catchUp.parts[other].state = .live
+                    }
+                }
+                for position in resume ?? [] where position.shard < shards {
+                    catchUp.parts[position.shard].seq = position.seq
+                }
+                unsafe catchUp.attach(to: subscription)
+            }
+            informOwners(of: listener, topic, begins: true, isLast: false)
+            return true
+        }
+    }
+
+    /// Notifies a topic's shards that this shard has gained or lost a subscription.
+    private mutating func informOwners(
+        of listener: UInt32, _ topic: Topic, begins: Bool, isLast: Bool
+    ) {
+        if topic.isKey {
+            let owner = unsafe store.shard(of: topic.bytes, in: topic.table)
+            return informOwner(owner, of: listener, topic, begins: begins, isLast: isLast)
+        }
+        for owner in unsafe 0..<state.pointee.shardCount {
+            informOwner(owner, of: listener, topic, begins: begins, isLast: isLast)
+        }
+    }
+
+    private mutating func informOwner(
+        _ owner: Int, of listener: UInt32, _ topic: Topic, begins: Bool, isLast: Bool
+    ) {
+        guard owner != number else {
+            return listen(topic, listener, from: number, begins: begins, isLast: isLast)
+        }
+        let headCount = MemoryLayout<Message.Listen>.size
+        let count = unsafe topic.bytes.count
+        let head = Message.Listen(
+            subscription: listener, begins: begins, isLast: isLast, isKey: topic.isKey,
+            table: topic.table,
+            byteCount: UInt32(count), hash: topic.hash)
+        unsafe withUnsafeTemporaryAllocation(
+            byteCount: headCount + count, alignment: 8
+        ) { message in
+            unsafe message.storeBytes(of: head, as: Message.Listen.self)
+            unsafe UnsafeMutableRawBufferPointer(rebasing: message[headCount...])
+                .copyMemory(from: topic.bytes)
+            unsafe postCopy(UnsafeRawBufferPointer(message), to: owner)
+        }
+    }
+
+    /// A client that does not read must not make the kernel keep megabytes for it.
+    private mutating func limitSendBuffer(_ line: Line) {
+        // An HTTP/2 stream shares its socket with other streams. Its output is buffered in the
+        // node.
+        guard transport.hasSocket(line) else { return }
+        var bytes = Subscribers.sendBufferBytes
+        unsafe setsockopt(
+            transport.fd(of: line), SOL_SOCKET, SO_SNDBUF, &bytes,
+            socklen_t(MemoryLayout<Int32>.size))
+    }
+
+    /// The node has loaded: serves the requests for streams that waited for that.
+    mutating func resumeAwaitingStreams() {
+        for number in transport.lineNumbers {
+            let line = transport.line(number)
+            guard line.flags.contains(.awaitsLoading) else { continue }
+            line.flags.remove(.awaitsLoading)
+            if line.state == .open { makeRunnable(line) }
+        }
+    }
+
+    // MARK: Heads
+
+    /// Writes the head of a stream's reply, and how long to wait before reconnecting if it breaks.
+    mutating func writeStreamHead(_ line: Line, _ shape: ReplyShape) {
+        let isFramed = !shape.contains(.version10)
+        var writer = beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
+        HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
+        HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
+        HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
+        if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
+        HTTPReplyHead.finish(into: &writer)
+        if !shape.contains(.headOnly) {
+            let milliseconds =
+                Self.retryMs - Self.retrySpreadMs + live.subscribers.roll(2 * Self.retrySpreadMs)
+            writeRetry(milliseconds, isFramed: isFramed, into: &writer)
+        }
+        commit(line, writer)
+    }
+
+    /// Replies to a request for a stream that can't be opened now. The status is 200, so that
+    /// browsers reconnect, and the reply says when.
+    mutating func replyFarewell(_ line: Line, _ shape: ReplyShape) {
+        let isFramed = !shape.contains(.version10)
+        line.flags.insert(.closeAfterReply)
+        var writer = beginReply(line, shape.union(.closes), .ok)
+        HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
+        HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
+        HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
+        if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
+        HTTPReplyHead.finish(into: &writer)
+        if !shape.contains(.headOnly) {
+            writeRetry(retryOfAll(), isFramed: isFramed, into: &writer)
+            if isFramed { HTTPChunkWriter.last(into: &writer) }
+        }
+        commit(line, writer)
+    }
+
+    private mutating func retryOfAll() -> UInt64 {
+        takesNoStreams
+            ? Self.retryByeMs + live.subscribers.roll(Self.retryByeSpreadMs)
+            : Self.retryFullMs + live.subscribers.roll(Self.retryFullSpreadMs)
+    }
+
+    private mutating func writeRetry(
+        _ milliseconds: UInt64, isFramed: Bool, into writer: inout ByteWriter
+    ) {
+        let overhead = 8
+        if isFramed {
+            HTTPChunkWriter.head(
+                overhead + ByteWriter.decimalDigits(of: milliseconds), into: &writer)
+        }
+        EventStream.retry(milliseconds, into: &writer)
+        if isFramed { HTTPChunkWriter.tail(into: &writer) }
+    }
+
+    /// Sends the reply's head once the read access to all keys is confirmed.
+    mutating func sendHeadIfChecked(_ number: UInt32) {
+        let stream = unsafe live.subscribers.slots.place(number)
+        guard unsafe stream.pointee.flags.contains(.headWaits) else { return }
+        var listener = unsafe stream.pointee.firstSubscription
+        while listener != TopicIndex.none, live.subscribers.topics.topic(of: listener).isKey {
+            let subscription = unsafe live.subscribers.topics.subscription(listener)
+            let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
+            guard state.isChecked || state.isLive else { return }
+            listener = unsafe subscription.pointee.nextOfStream
+        }
+        unsafe stream.pointee.flags.remove(.headWaits)
+        listener = unsafe stream.pointee.firstSubscription
+        while listener != TopicIndex.none {
+            let subscription = unsafe live.subscribers.topics.subscription(listener)
+            let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
+            if state.isChecked { unsafe subscription.pointee.state = state.waiting.rawValue }
+            listener = unsafe subscription.pointee.nextOfStream
+        }
+        let index = unsafe stream.pointee.connection
+        guard hasReplyRoom(transport.line(index)) else { return close(transport.line(index)) }
+        var shape: ReplyShape = []
+        if unsafe stream.pointee.format == .bare { shape.insert(.version10) }
+        if unsafe stream.pointee.flags.contains(.crossOrigin) { shape.insert(.crossOrigin) }
+        writeStreamHead(transport.line(index), shape)
+    }
+
+    /// The client may not read a record that it wants to subscribe to.
+    mutating func refuseStream(_ number: UInt32) {
+        let stream = unsafe live.subscribers.slots.place(number)
+        let index = unsafe stream.pointee.connection
+        var shape: ReplyShape = []
+        if unsafe stream.pointee.format == .bare { shape.insert(.version10) }
+        if unsafe stream.pointee.flags.contains(.crossOrigin) { shape.insert(.crossOrigin) }
+        dropStream(transport.line(index))
+        let line = transport.line(index)
+        if shape.contains(.version10) {
+            line.flags.insert(.closeAfterReply)
+            shape.insert(.closes)
+        }
+        guard hasReplyRoom(line) else { return close(line) }
+        replyError(
+            line, shape, .forbidden,
+            "Another user owns this record, and only owners may read this table")
+        settle(line)
+    }
+
+    // MARK: Time
+
+    mutating func setStreamDeadline(_ line: Line, _ number: UInt32) {
+        guard case .http = line.session else { return settle(line) }
+        let stream = unsafe live.subscribers.slots.place(number)
+        var dueMs = unsafe stream.pointee.beatMs
+        if let tokenDueMs = tokenIsDueMs(line) {
+            dueMs = min(dueMs, turn.nowMs &+ UInt64(max(0, tokenDueMs - turn.wallMs)))
+        }
+        setDeadline(line, .beat, after: dueMs > turn.nowMs ? dueMs - turn.nowMs : 0)
+    }
+
+    /// Handles the stream's deadline: sends a heartbeat, or ends the stream if its token has
+    /// expired.
+    mutating func beat(_ line: Line) {
+        guard case .events(let number) = line.stream else {
+            return close(line)
+        }
+        let stream = unsafe live.subscribers.slots.place(number)
+        if unsafe stream.pointee.flags.contains(.ended) { return close(line) }
+        if unsafe stream.pointee.flags.contains(.needsToken) {
+            let endsAtMs = unsafe stream.pointee.credential.endsAtMs
+            if endsAtMs <= turn.wallMs { return expireStream(line, number) }
+            if endsAtMs - Credential.noticeMs <= turn.wallMs,
+                unsafe !stream.pointee.flags.contains(.isExpiring)
+            {
+                unsafe stream.pointee.flags.insert(.isExpiring)
+                sendControl(number, "expiring")
+            }
+        }
+        if unsafe stream.pointee.beatMs <= turn.nowMs {
+            unsafe stream.pointee.beatMs = turn.nowMs + settings.heartbeatMs
+            // A heartbeat tells the client that the present state is complete. The client then
+            // deletes every record that it has not received.
+            if unsafe stream.pointee.heldBytes == 0, unsafe stream.pointee.pending == 0 {
+                sendHeartbeat(number)
+            }
+        }
+        setStreamDeadline(line, number)
+    }
+
+    // MARK: Ending
+
+    /// Ends a stream with a message. `goesAway`: the node shuts down, so its clients should try
+    /// another one.
+    mutating func endStream(_ line: Line, goesAway: Bool = false) {
+        guard case .events(let number) = line.stream else {
+            return
+        }
+        if case .webSocket(let session) = line.session {
+            return unsafe goesAway
+                ? sendGoodbye(to: line, session)
+                : end(line, session, .policyViolation, "A valid token is needed to read on")
+        }
+        let stream = unsafe live.subscribers.slots.place(number)
+        guard unsafe !stream.pointee.flags.contains(.ended) else { return }
+        unsafe stream.pointee.flags.remove(.headWaits)
+        if goesAway {
+            let milliseconds = retryOfAll()
+            sendEvent(number, capacity: 32) { EventStream.retry(milliseconds, into: &$1) }
+            sendControl(number, "bye")
+        }
+        if unsafe stream.pointee.format == .chunked {
+            unsafe stream.pointee.format = .bare
+            sendEvent(number, capacity: 8) { HTTPChunkWriter.last(into: &$1) }
+        }
+        unsafe stream.pointee.flags.insert(.ended)
+        stopListening(number)
+        makeDirty(line)
+        // A client that does not even read the goodbye must not hold up a drain.
+        setDeadline(line, .send, after: ShardSettings.lingerMs)
+    }
+
+    /// All output of an ended stream is sent.
+    mutating func finishStream(_ line: Line) {
+        dropStream(line)
+        // A WebSocket ends with Close frames from both sides.
+        if case .http = line.session {
+            line.flags.insert(.closeAfterReply)
+        }
+        settle(line)
+    }
+
+    /// Releases what a stream holds. The driver must be done with the stream's bytes.
+    mutating func dropStream(_ line: Line) {
+        guard case .events(let number) = line.stream else { return }
+        let stream = unsafe live.subscribers.slots.place(number)
+        stopListening(number)
+        releasePieces(number)
+        unsafe stream.pointee.positions?.deallocate()
+        live.subscribers.slots.give(number)
+        line.stream = .none
+        if line.phase == .streaming { line.phase = .head }
+        metrics.counters.streamsOpen &-= 1
+        metrics.counters.streamsClosed &+= 1
+    }
+
+    mutating func stopListening(_ number: UInt32) {
+        let stream = unsafe live.subscribers.slots.place(number)
+        var listener = unsafe stream.pointee.firstSubscription
+        while listener != TopicIndex.none {
+            let subscription = unsafe live.subscribers.topics.subscription(listener)
+            let next = unsafe subscription.pointee.nextOfStream
+            endListening(listener)
+            listener = next
+        }
+        unsafe stream.pointee.firstSubscription = TopicIndex.none
+        unsafe stream.pointee.lastSubscription = TopicIndex.none
+        unsafe stream.pointee.subscriptionCount = 0
+        unsafe stream.pointee.pending = 0
+    }
+
+    /// Ends a subscription that its stream does not refer to any more.
+    mutating func endListening(_ listener: UInt32) {
+        let subscription = unsafe live.subscribers.topics.subscription(listener)
+        unsafe CatchUp.release(subscription)
+        unsafe live.subscribers.shares.give(
+            1, from: live.subscribers.slots.place(subscription.pointee.stream).pointee.network)
+        let table = live.subscribers.topics.topic(of: listener).table
+        if store.tables[table].isAwaited { store.registry.listen(to: table, begins: false) }
+        informOwners(
+            of: listener, live.subscribers.topics.topic(of: listener), begins: false,
+            isLast: live.subscribers.topics.isLast(listener))
+        forgetListener(listener)
+        live.subscribers.topics.unsubscribe(listener)
+    }
+
+    /// Called when something has happened to a stream's connection.
+    mutating func settleStream(_ line: Line) {
+        if line.flags.contains(.peerEnded) { close(line) }
+    }
+
+    /// A table is no longer public: ends the streams without a token that have subscribed to it.
+    mutating func recheckStreams() {
+        guard live.subscribers.slots.count > 0 else { return }
+        for index in transport.lineNumbers {
+            guard case .events(let number) = transport.line(index).stream,
+                transport.line(index).state == .open
+            else { continue }
+            let stream = unsafe live.subscribers.slots.place(number)
+            var isClosed = false
+            var listener = unsafe stream.pointee.firstSubscription
+            while listener != TopicIndex.none {
+                let table = live.subscribers.topics.topic(of: listener).table
+                if store.rules(of: table).read != .open { isClosed = true }
+                listener = unsafe live.subscribers.topics.subscription(listener).pointee
+                    .nextOfStream
+            }
+            guard isClosed else { continue }
+            if unsafe !stream.pointee.credential.asker.isSignedIn {
+                endStream(transport.line(index))
+            } else {
+                unsafe stream.pointee.flags.insert(.needsToken)
+                setStreamDeadline(transport.line(index), number)
+            }
+        }
+    }
+}

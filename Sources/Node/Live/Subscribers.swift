@@ -1,0 +1,127 @@
+import Keyspace
+import Machine
+import Wire
+
+/// This shard's subscribers, and the events on their way to them.
+@safe struct Subscribers: ~Copyable {
+    /// The most subscriptions of one shard: at a hundred bytes each they take 25 MiB. Beyond this
+    /// limit, or beyond the share of the client's address, the node asks the client to reconnect
+    /// later.
+    static let subscriptionsMax = 262_144
+    /// The most parts of frames that all streams of a shard hold at a time.
+    static let piecesMax = 1 << 20
+    /// The `SO_SNDBUF` of a stream's socket. The kernel doubles this value, and charges the
+    /// buffered bytes to the node.
+    static let sendBufferBytes: Int32 = 32 * 1024
+
+    var topics: TopicIndex
+    var slots: Slab<Subscriber>
+    var shares = FairShares(countMax: subscriptionsMax)
+    var pieces = Slab<Piece>(countMax: piecesMax)
+    var frames = FramePool()
+    /// How much memory of the frames is counted in `ClientMemory`.
+    var countedFrameBytes = 0
+    var queue = FanOutQueue()
+    /// The node and its epoch, as event ids contain them.
+    let origin: UInt64
+    private var streamSerial: UInt32 = 0
+    private var askSerial: UInt32 = 0
+    private var random: UInt64
+
+    /// The event that is being delivered, the topics that match it, and the next subscription.
+    var current: UnsafeMutablePointer<Frame>? = nil
+    let matched: UnsafeMutablePointer<UInt32>
+    var matchedCount = 0
+    var matchedAt = 0
+    var nextListener = TopicIndex.none
+    /// Whether everybody may see the record of the event that is being delivered.
+    var currentIsForAll = true
+    /// The SSE comment that serves as a heartbeat. All streams share it.
+    let heartbeat: UnsafeMutablePointer<Frame>
+    /// The empty line that ends a message if no id followed it.
+    let messageEnd: UnsafeMutablePointer<Frame>
+
+    init(hashing: KeyHash, origin: UInt64, streamsMax: Int, seed: UInt64) {
+        topics = TopicIndex(hashing: hashing, subscriptionsMax: Self.subscriptionsMax)
+        slots = Slab(countMax: streamsMax)
+        self.origin = origin
+        random = seed | 1
+        unsafe matched = .allocate(capacity: TopicIndex.matchesMax)
+        unsafe heartbeat = frames.make(EventStream.heartbeat)
+        unsafe messageEnd = frames.make("\n")
+    }
+
+    deinit { unsafe matched.deallocate() }
+
+    mutating func nextStreamSerial() -> UInt32 {
+        streamSerial &+= 1
+        return streamSerial
+    }
+
+    /// The serial number of the next catch-up request: 24 bits, never 0.
+    mutating func nextAskSerial() -> UInt32 {
+        askSerial = askSerial >= 0xFF_FFFF ? 1 : askSerial + 1
+        return askSerial
+    }
+
+    /// A random number below `bound`, for jitter.
+    mutating func roll(_ bound: UInt64) -> UInt64 {
+        random ^= random << 13
+        random ^= random >> 7
+        random ^= random << 17
+        return bound == 0 ? 0 : random % bound
+    }
+}
+
+/// The queue of items that a shard has yet to deliver to its subscribers: events, catch-up pages,
+/// and notices of lost events.
+@safe struct FanOutQueue: ~Copyable {
+    @safe enum Item {
+        /// Removed, because a later event of the same key replaces it.
+        case removed
+        case event(UnsafeMutablePointer<Frame>)
+        /// An `EventPage`.
+        case page(UnsafeMutableRawPointer)
+        case lost(from: Int)
+    }
+
+    private var items: UnsafeMutablePointer<Item>
+    private var capacity = 64
+    private var first = 0
+    private(set) var count = 0
+
+    init() { unsafe items = .allocate(capacity: capacity) }
+
+    deinit { unsafe items.deallocate() }
+
+    mutating func append(_ item: Item) {
+        if count == capacity { grow() }
+        unsafe (items + (first + count) & (capacity - 1)).initialize(to: item)
+        count += 1
+    }
+
+    mutating func popFirst() -> Item? {
+        guard count > 0 else { return nil }
+        let item = unsafe items[first]
+        first = (first + 1) & (capacity - 1)
+        count -= 1
+        return item
+    }
+
+    /// The item at a position, counted from the first.
+    subscript(_ place: Int) -> Item {
+        get { unsafe items[(first + place) & (capacity - 1)] }
+        set { unsafe items[(first + place) & (capacity - 1)] = newValue }
+    }
+
+    private mutating func grow() {
+        let larger = UnsafeMutablePointer<Item>.allocate(capacity: capacity * 2)
+        for place in 0..<count {
+            unsafe (larger + place).initialize(to: items[(first + place) & (capacity - 1)])
+        }
+        unsafe items.deallocate()
+        unsafe items = unsafe larger
+        capacity *= 2
+        first = 0
+    }
+}

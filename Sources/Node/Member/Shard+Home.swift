@@ -1,0 +1,242 @@
+import HTTPAPI
+import Replication
+import Storage
+import Cluster
+import Keyspace
+import Machine
+import Synchronization
+import Wire
+
+/// One shard's work that waits for the home, for barriers or for acknowledgements. Each waiting
+/// step has a pending-reply slot or a slot in the account service, which bounds their number.
+struct LeaseWaiters {
+    enum Condition {
+        case closed
+        /// The requests that waited for locks, up to this number, have run.
+        case unlocked(Int)
+        /// The thread has the changes that were flushed.
+        case sent(Peers.Flush)
+        case synced(CommitPosition, untilMs: UInt64)
+    }
+
+    enum Claim { case here, waits, refused(WriteBlock) }
+
+    var isOpen = false
+    var block: WriteBlock?
+    var hasAsked = false
+    var openedTurn: UInt32 = 0
+    /// How many admitted multi-step operations are running: transactions, and changes of accounts
+    /// and rules.
+    var users = 0
+    var lines: Set<UInt32> = []
+    var steps: [(inout Shard, _ hasMajority: Bool) -> Void] = []
+    /// The tickets of blocked clients that were woken while the home was refused.
+    var woken: [UInt64] = []
+    var barriers: [(number: UInt64, condition: Condition)] = []
+    var receiptSteps: [UInt64: (inout Shard, Receipts) -> Void] = [:]
+    var querySteps: [UInt64: (inout Shard, Int?) -> Void] = [:]
+    /// For each connection that awaits another node's write, the number of its wait.
+    var suspended: [UInt32: UInt64] = [:]
+    var lastWait: UInt64 = 0
+
+    /// Why writes that read first are refused.
+    var refusal: WriteBlock? { block == .slow ? nil : block }
+}
+
+/// A read-modify-write runs only while this node is the cluster's home. See `WriteLease`.
+extension Shard {
+    var receiptWaitCount: Int { mutating get { peers.leaseWaiters.receiptSteps.count } }
+
+    /// How long a change of access rights waits for a live member to acknowledge it.
+    private static var receiptWaitMs: Int64 { 10_000 }
+
+    static var noMajority: StaticString { WriteBlock.noMajority.sentence }
+    static var unconfirmed: StaticString {
+        "Most nodes of the cluster did not confirm the change: it may still take effect"
+    }
+
+    // MARK: Waiting for the home
+
+    /// Whether this node is the home, and so may run a write. If not, it asks to become the home. A
+    /// plain write, which does not read first, goes on without a home that is slow or out of reach.
+    @inline(never)
+    mutating func claimHome(isPlain: Bool = false) -> LeaseWaiters.Claim {
+        guard store.isInCluster else { return .here }
+        if let block = peers.leaseWaiters.refusal {
+            return isPlain && !block.refusesAll ? .here : .refused(block)
+        }
+        let isOpen = peers.leaseWaiters.isOpen
+        if isOpen, turn.nowMs < peers.exchange.homeUntilMs.load(ordering: .acquiring) {
+            return .here
+        }
+        if !peers.leaseWaiters.hasAsked { peers.exchange.send(.wantHome(anew: isOpen)) }
+        peers.leaseWaiters.hasAsked = true
+        return isPlain && peers.leaseWaiters.block == .slow ? .here : .waits
+    }
+
+    /// The reply to a client's write while this node takes none at all.
+    var writeRefusal: Outcome? {
+        guard let block = peers.leaseWaiters.block, block.refusesAll else { return nil }
+        return .error(.serviceUnavailable, block.sentence)
+    }
+
+    /// Call after `claimHome` has failed. Pauses the connection's input until this node is the
+    /// home.
+    mutating func awaitHome(_ line: Line) {
+        line.flags.insert(.awaitsHome)
+        peers.leaseWaiters.lines.insert(line.number)
+    }
+
+    /// Call after `claimHome` has failed. Calls `step` once this node is the home, or with the
+    /// reason why it cannot be.
+    mutating func atHome(_ step: @escaping (inout Shard, WriteBlock?) -> Void) {
+        peers.leaseWaiters.steps.append { shard, _ in
+            let refusal = shard.peers.leaseWaiters.refusal
+            step(&shard, refusal)
+        }
+    }
+
+    /// Asks all members to make this node the home. Then calls `step` with whether a majority has
+    /// answered.
+    mutating func withMajority(_ step: @escaping (inout Shard, _ hasMajority: Bool) -> Void) {
+        guard store.isInCluster else { return step(&self, true) }
+        guard peers.leaseWaiters.refusal == nil else { return step(&self, false) }
+        peers.leaseWaiters.steps.append(step)
+        peers.exchange.send(.wantHome(anew: true))
+    }
+
+    /// This node stays the home from `holdHome` until `releaseHome`.
+    mutating func holdHome() { peers.leaseWaiters.users += 1 }
+    mutating func releaseHome() { peers.leaseWaiters.users -= 1 }
+
+    mutating func resumeAtHome(hasMajority: Bool) {
+        peers.leaseWaiters.isOpen = true
+        peers.leaseWaiters.openedTurn = turn.number
+        takeNewRules()
+        serveWaiting()
+        runSteps(hasMajority: hasMajority)
+        wakeLines()
+    }
+
+    mutating func setBlock(_ block: WriteBlock?) {
+        peers.leaseWaiters.block = block
+        if peers.leaseWaiters.refusal != nil {
+            runSteps(hasMajority: false)
+        } else {
+            let resp = unsafe resp
+            unsafe resp.pointee.called += peers.leaseWaiters.woken
+            peers.leaseWaiters.woken = []
+        }
+        wakeLines()
+    }
+
+    private mutating func runSteps(hasMajority: Bool) {
+        let steps = peers.leaseWaiters.steps
+        peers.leaseWaiters.steps = []
+        peers.leaseWaiters.hasAsked = false
+        for step in steps { step(&self, hasMajority) }
+    }
+
+    /// Lets the connections that wait for the home try again.
+    private mutating func wakeLines() {
+        let lines = peers.leaseWaiters.lines
+        peers.leaseWaiters.lines = []
+        for number in lines {
+            let line = transport.line(number)
+            guard line.flags.contains(.awaitsHome) else { continue }
+            // The request of another protocol is a step, which its successors must not overtake.
+            if !peers.leaseWaiters.steps.isEmpty, unsafe line.resp == nil {
+                peers.leaseWaiters.lines.insert(number)
+                continue
+            }
+            line.flags.remove(.awaitsHome)
+            if line.state == .open { makeRunnable(line) }
+        }
+    }
+
+    // MARK: Receipts
+
+    /// Calls `step` once all living members, or `count` members, have applied the changes that this
+    /// node has made so far, or when the time is over.
+    mutating func afterReceipts(
+        count: Int? = nil, timeoutMs: Int64? = nil,
+        _ step: @escaping (inout Shard, Receipts) -> Void
+    ) {
+        guard store.isInCluster else { return step(&self, Receipts(count: 0, others: 0)) }
+        peers.leaseWaiters.lastWait += 1
+        let wait = ReceiptWait(
+            shard: number, number: peers.leaseWaiters.lastWait, count: count,
+            timeoutMs: timeoutMs ?? Self.receiptWaitMs)
+        peers.leaseWaiters.receiptSteps[wait.number] = step
+        peers.exchange.send(.wantReceipts(wait))
+    }
+
+    /// Delivers a reply once all living members have applied the change that it reports.
+    mutating func deliverAfterReceipts(
+        _ ticket: UInt64, _ render: @escaping (inout Shard, Line, ReplyShape) -> Void
+    ) {
+        afterReceipts { shard, _ in shard.deliver(ticket, render) }
+    }
+
+    // MARK: Barriers
+
+    /// Returns false if the barrier must wait for a later turn.
+    mutating func begin(_ barrier: Barrier, number: UInt64) -> Bool {
+        let condition: LeaseWaiters.Condition
+        switch barrier {
+        case .merged: condition = .sent(Peers.Flush())
+        case .sent: condition = .sent(flushChanges())
+        case .stored(let versions):
+            guard !versions.contains(where: { lacks($0) }) else {
+                peers.exchange.send(.failed(number: number))
+                return true
+            }
+            let position = store.keyspace.position
+            unsafe store.journal?.pointee.wantSync(upTo: position, from: 0)
+            condition = .synced(position, untilMs: turn.nowMs + UInt64(PeerQuery.versionsTimeoutMs))
+        case .closed:
+            // Connections that waited for the home get one turn before it is given up again.
+            if peers.leaseWaiters.openedTurn == turn.number { return false }
+            peers.leaseWaiters.isOpen = false
+            condition = .closed
+        case .drained:
+            readMailboxes()
+            condition = .unlocked(transactions.locks.waitingNumbers.upperBound)
+        }
+        peers.leaseWaiters.barriers.append((number, condition))
+        return true
+    }
+
+    /// Reports the barriers that the shard has reached. Called after the commit point.
+    mutating func passBarriers() {
+        let barriers = peers.leaseWaiters.barriers
+        peers.leaseWaiters.barriers = []
+        for (number, var condition) in barriers {
+            if isMet(&condition) {
+                peers.exchange.send(.passed(number: number))
+            } else if case .synced(_, let untilMs) = condition, turn.nowMs >= untilMs {
+                peers.exchange.send(.failed(number: number))
+            } else {
+                peers.leaseWaiters.barriers.append((number, condition))
+            }
+        }
+    }
+
+    private mutating func isMet(_ condition: inout LeaseWaiters.Condition) -> Bool {
+        switch condition {
+        case .closed:
+            publishMailboxes()
+            return peers.leaseWaiters.users == 0 && !hasUnsentMail()
+        case .unlocked(let end):
+            guard transactions.locks.waitingNumbers.lowerBound >= end, !hasLongHomeWrite
+            else { return false }
+            condition = .sent(flushChanges())
+            sendSafeChanges()
+            tendTransfers()
+            return isMet(&condition)
+        case .sent(let flush): return peers.isDone(flush)
+        case .synced(let position, _):
+            return unsafe store.journal?.pointee.covers(position, from: 0) == true
+        }
+    }
+}

@@ -1,0 +1,11 @@
+import Keyspace
+
+/// The counters of this shard, and the copy that other shards can read.
+struct Metrics {
+    var counters = ShardCounters()
+    let shown: ShardMetrics
+    /// Requests whose duration has been counted.
+    var timedRequests: UInt64 = 0
+
+    init(shown: ShardMetrics) { self.shown = shown }
+}

@@ -1,0 +1,97 @@
+public import Cluster
+public import Keyspace
+
+/// A question to other members, on behalf of a shard.
+public struct PeerQuery: Sendable {
+    public enum Subject: Sendable {
+        /// Waits until this node has the writes of the stamp's origin, up to the stamp.
+        case writes(upTo: Stamp)
+        /// Adds up the subscribers of a key in the shared space.
+        case subscribers(table: [UInt8], key: [UInt8])
+        /// Succeeds if every member has these versions on its disk.
+        case versions([Entry])
+    }
+
+    /// Short, because syncs and moves of the home wait for the answer.
+    public static let versionsTimeoutMs: Int64 = 500
+
+    var subject: Subject
+    var shard: Int
+    public var number: UInt64
+
+    var beganMs: Int64 = 0
+    var repeatMs: Int64 = 0
+    var counts: [Origin: Int] = [:]
+    /// The end of the origin's chain of changes, as reported at some time after the write.
+    var mark: Mark?
+
+    public init(subject: Subject, shard: Int, number: UInt64) {
+        self.subject = subject
+        self.shard = shard
+        self.number = number
+    }
+}
+
+extension ClusterThread {
+    private static let queryMs: Int64 = 5000
+    /// Above this many pending inquiries the timeout is short, so that forged tokens cannot
+    /// crowd out real ones.
+    private static let crowdedCount = 2048
+    private static let crowdedMs: Int64 = 100
+    private static let repeatQueryMs: Int64 = 200
+
+    func begin(_ query: PeerQuery) {
+        var query = query
+        query.beganMs = nowMs
+        // The id is random, so that a late answer from before a restart cannot match.
+        queries[UInt64.random(in: 0 ... .max)] = query
+    }
+
+    func tendQueries() {
+        for (id, query) in queries {
+            let waitMs = queries.count > Self.crowdedCount ? Self.crowdedMs : Self.queryMs
+            var isLate = nowMs >= query.beganMs + waitMs
+            let question: PeerMessage
+            var silent: [Origin] = []
+            let result: Int?
+            switch query.subject {
+            case .writes(let stamp) where stamp.origin == 0:
+                question = .askEnd(id: id)
+                result = journal.next.agreedStamp >= stamp ? 0 : nil
+            case .writes(let stamp):
+                question = .askEnd(id: id)
+                if query.mark == nil { silent = [stamp.origin] }
+                result = replica?.has(stamp, before: query.mark) == true ? 0 : nil
+            case .subscribers(let table, let key):
+                question = .askSubscribers(id: id, table: table, key: key)
+                silent = living.filter { query.counts[$0] == nil }
+                let isOver = silent.isEmpty || isLate
+                result = isOver ? query.counts.values.reduce(0, +) : nil
+            case .versions(let versions):
+                question = .askVersions(id: id, versions)
+                silent = others.filter { query.counts[$0] == nil }
+                isLate =
+                    nowMs - query.beganMs >= PeerQuery.versionsTimeoutMs
+                    || !responsive.isSuperset(of: silent)
+                result = silent.isEmpty ? 0 : nil
+            }
+            if result != nil || isLate {
+                queries[id] = nil
+                setBarrier(.merged) {
+                    $0.exchange.send(.queryEnded(number: query.number, result), to: query.shard)
+                }
+            } else if nowMs >= query.repeatMs {
+                queries[id]?.repeatMs = nowMs + Self.repeatQueryMs
+                for origin in silent { send(question, to: origin) }
+            }
+        }
+    }
+
+    func sendEnd(_ id: UInt64, to asker: Origin) {
+        setBarrier(.sent) { thread in
+            // While the replica resends its writes from earlier runs, its chain is incomplete.
+            guard let replica = thread.replica, !replica.isRepeating else { return }
+            thread.send(.end(id: id, replica.end), to: asker)
+        }
+    }
+}
