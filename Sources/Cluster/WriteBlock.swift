@@ -24,7 +24,7 @@ public enum WriteBlock: Sendable {
             "The node's --dir is a copy, and no other member has confirmed it: start one, or send CLUSTER FORGET with FORCE"
         case .removed: "The node no longer belongs to its cluster, and is stopping"
         case .clock:
-            "The node's clock is more than a minute from the other members', so it takes no writes: set it right"
+            "The node's clock is more than a minute from the other members', so it takes no writes: see its log"
         }
     }
 }

@@ -1,4 +1,3 @@
-import Storage
 public import Wire
 
 /// The paths of the HTTP API, with the methods and parameters that each accepts.

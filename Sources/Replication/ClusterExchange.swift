@@ -99,8 +99,10 @@ public import Synchronization
     public let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
     /// This node's writes that lost to those of a member which was out of reach.
     public let lostWrites = Atomic<UInt64>(0)
+    /// Until this monotonic time, a cluster misses a member at the address of this single node.
+    public let expectedUntilMs = Atomic<UInt64>(0)
     /// The highest stamp of this node's own writes. The shards' outboxes raise it.
-    nonisolated(unsafe) let newestStamp = UnsafeMutablePointer<Atomic<UInt64>>.allocate(capacity: 1)
+    public nonisolated(unsafe) let newestStamp = UnsafeMutablePointer<Atomic<UInt64>>.allocate(capacity: 1)
     /// The stamp of the strong log after this node's last proposal.
     public let agreedStamp = Atomic<UInt64>(0)
     /// The cluster state that this node reports; nil if the node is alone.

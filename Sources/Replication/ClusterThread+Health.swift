@@ -47,7 +47,11 @@ extension ClusterThread {
         guard clock.isFar else { return log.info("clock agrees with the other members") }
         log.warn(
             "clock far from the other members",
-            ("hint", "this node takes no writes until its clock is right: check NTP"))
+            (
+                "hint",
+                "this node takes no writes until its clock is right. If that is so, it has run "
+                    + "with a wrong one: start it with an empty --dir and a member's address"
+            ))
     }
 
     /// Whether following this stamp would take the node's clock far ahead.

@@ -299,7 +299,8 @@ extension ClusterThread {
             let last = heard[member.origin]
             view.nodes.append(
                 ClusterView.Node(
-                    origin: member.origin, isMe: isMe, address: member.address,
+                    origin: member.origin, isMe: isMe,
+                    address: isMe ? settings.address : member.address,
                     nodeID: member.nodeID, isAlive: isAlive,
                     lastHeardMs: isMe ? wallMs : last?.atMs ?? 0,
                     isLeader: !leader.isEmpty && member.engineName == leader,

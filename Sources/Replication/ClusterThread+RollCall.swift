@@ -26,7 +26,8 @@ struct RollCalls {
     /// Set until the node takes part: the deadline of its first calls.
     var startMs: Int64?
     var needsConfirmation = false
-    var clocksAheadMs: [Int64] = []
+    /// Whether the clock of each member that has answered is far from this one.
+    var farClocks: [Origin: Bool] = [:]
     /// Addresses that members have named in calls, and that the membership document lacks.
     var moved: [Origin: Membership.Member] = [:]
 }
@@ -87,23 +88,35 @@ extension ClusterThread {
     }
 
     private func decideStart() {
-        if let driftMs = calls.clocksAheadMs.map(abs).min(), driftMs > JoinMessages.clockDriftMaxMs
-        {
-            log.error(
-                "clock far from the other members", ("seconds", Int(driftMs / 1000)),
-                ("hint", "set this machine's clock right, and start the node again"))
-            return quit()
-        }
+        // One wrong clock among the others must not stop this node.
+        let farCount = calls.farClocks.values.count { $0 }
+        if 2 * farCount > calls.farClocks.count { return waitForClock(isOwnWrong: farCount > 1) }
         guard calls.needsConfirmation else { return takePart() }
         guard standing != .unconfirmed else { return }
         standing = .unconfirmed
+        let other = others.first.flatMap { journal.next.membership[$0] }
         log.warn(
             "directory was copied or moved",
             (
                 "hint",
                 "the node takes no writes until another member confirms it: start one, or send "
-                    + "CLUSTER FORGET id FORCE if all others are gone for good"
+                    + "CLUSTER FORGET \(other?.nodeID ?? "id") FORCE if all others are gone for good"
             ))
+    }
+
+    /// The node does not take part with a doubtful clock, because its stamps would keep that time.
+    private func waitForClock(isOwnWrong: Bool) {
+        let event = "clock far from the other members"
+        if isOwnWrong {
+            log.error(event, ("hint", "set this machine's clock right, and start the node again"))
+            return quit()
+        }
+        guard standing != .clock else { return }
+        standing = .clock
+        let origin = calls.farClocks.first(where: \.value)?.key ?? 0
+        log.warn(
+            event, ("addr", journal.next.membership[origin]?.address ?? ""),
+            ("hint", "this clock or that one is wrong: set it right, or start a third member"))
     }
 
     // MARK: Calling
@@ -152,7 +165,8 @@ extension ClusterThread {
         case .removed: leave(.removed, member: reply.address)
         case .confirmed:
             calls.needsConfirmation = false
-            if calls.startMs != nil { calls.clocksAheadMs.append(reply.aheadMs) }
+            calls.farClocks[answer.sender.origin] =
+                abs(reply.aheadMs) > JoinMessages.clockDriftMaxMs
             learnAddresses(from: answer, ownHost: reply.host)
         }
     }
@@ -162,10 +176,21 @@ extension ClusterThread {
     /// The answer to another node's call, which reached this node at `host`.
     func answer(_ call: RollCall, at host: String) -> RollCall? {
         guard standing != .removed else { return nil }
+        if ownCall == nil { noteExpected(by: call.sender) }
         learnAddresses(from: call, ownHost: host)
         var answer = ownCall
         answer?.seen = seen(of: call.sender)
         return answer
+    }
+
+    /// A cluster misses a member at this address, but this node runs alone: it has probably lost
+    /// its directory. It is not ready while the calls go on, so a load balancer leaves it out.
+    private func noteExpected(by member: Membership.Member) {
+        let untilMs = UInt64(nowMs + 3 * Self.callEveryMs)
+        guard exchange.expectedUntilMs.exchange(untilMs, ordering: .relaxed) < nowMs else { return }
+        log.warn(
+            "a cluster expects a member here",
+            ("hint", "to join it: needletail \(settings.address) \(member.address) --dir EMPTY"))
     }
 
     private func seen(of member: Membership.Member) -> RollCall.Progress? {

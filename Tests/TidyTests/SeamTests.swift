@@ -5,9 +5,9 @@ import Testing
 private let parts: [String: String] = [
     "turn": "Shard/Turn", "transport": "Transport/Transport", "peers": "Member/Peers",
     "transactions": "Transactions/OpenTransactions",
-    "snapshots": "Commit/Snapshots", "mail": "Mail/Mail", "streams": "Live/Live",
+    "snapshots": "Commit/Snapshots", "mail": "Mail/Mail", "live": "Live/Live",
     "accounts": "HTTP/Accounts/ShardAccounts", "http": "HTTP/HTTPState",
-    "figures": "Operations/Metrics",
+    "metrics": "Operations/Metrics",
     "resp": "RESP/RESPState",
 ]
 
@@ -15,47 +15,40 @@ private let parts: [String: String] = [
 /// folder may use every member.
 private let allowedFolders: [String: [String]] = [
     "turn.nowMs": [], "turn.wallMs": [], "turn.number": [], "turn.startNs": [], "turn.date": [],
-    "turn.shareStartNs": ["RESP"], "turn.isClockDue": ["RESP"],
-    "figures.tally": [], "figures.shown": ["RESP", "Streams"],
+    "turn.shareStartNs": ["Transactions"], "turn.isClockDue": ["RESP"],
+    "metrics.counters": [], "metrics.shown": ["Live", "RESP"],
 
-    "transport.slotCount": ["Streams", "Tables"],
-    "transport.lineNumbers": ["Operations", "Store", "Streams"],
-    "transport.openCount": ["Operations"],
-    "transport.pool": ["Operations"],
-    // Frames of HTTP/2 go from a session to its line.
-    "transport.carriers": ["HTTP2"], "transport.frameRoom": ["HTTP2"],
-    // Records are fetched while the driver still has the batch; streams send frames without a copy.
-    "transport.driver": ["HTTP", "Store", "Streams"],
+    "transport.slotCount": ["HTTP", "Live"],
+    "transport.lineNumbers": ["Commit", "Live", "Operations"],
+    "transport.openCount": ["Operations"], "transport.pool": ["Operations"],
+    // Records are fetched while the driver still has the batch; events are sent without a copy.
+    "transport.driver": ["Commit", "HTTP", "Live"],
 
-    "peers.exchange": ["Operations"],
-    "peers.gate": ["RESP"],
-    "peers.isNew": ["Durability"],
-    "transactions.activeWriters": ["Durability", "RESP"],
-    "transactions.blocksAllWriters": ["Durability", "RESP"],
-    "transactions.blocksLongWriters": ["Durability", "RESP"],
-    "transactions.locks": ["Cluster", "RESP"],
-    "transactions.longUsers": ["RESP"],
-    "transactions.longWriters": ["Durability", "RESP"],
-    "transactions.unlockedKeys": ["RESP"],
+    "peers.exchange": ["Operations"], "peers.leaseWaiters": ["RESP"], "peers.isNew": ["Start"],
+    "transactions.activeWriters": ["Commit"], "transactions.blocksAllWriters": ["Commit"],
+    "transactions.blocksLongWriters": ["Commit", "RESP"], "transactions.longWriters": ["Commit"],
+    "transactions.locks": ["Member", "RESP"], "transactions.unlockedKeys": ["RESP"],
 
-    "mail.pending": [], "mail.backlogs": ["HTTP", "RESP", "Streams"],
-    "mail.revealingAnswers": ["RESP", "Store"], "mail.stalledRequests": ["Tables"],
+    "mail.pending": [], "mail.backlogs": ["HTTP", "Live", "RESP"],
+    "mail.revealingAnswers": ["Commit", "RESP"], "mail.stalledRequests": ["HTTP"],
     "mail.askedReads": ["HTTP"], "mail.deferBuffer": ["HTTP", "Transport"],
 
-    // The subscriptions of a WebSocket are a stream in another format.
-    "streams.audience": ["Operations", "Transport", "WebSocket"],
-    "streams.publisher": ["Mail"],
+    // A WebSocket is a subscriber in another format.
+    "live.subscribers": ["Operations", "Transport", "WebSocket"], "live.publisher": ["Mail"],
 
-    "accounts.authenticator": [], "accounts.rates": ["HTTP", "Tables", "WebSocket"],
-    "accounts.service": ["Cluster", "Durability"], "accounts.keyRing": ["Cluster"],
+    "accounts.authenticator": [], "accounts.rates": ["WebSocket"],
+    "accounts.service": ["Start"], "accounts.keyRing": ["Member"],
 
     // Route handlers need the request's head and a buffer to decode its target.
-    "http.head": ["Accounts", "Cluster"],
-    "http.scratch": ["Accounts", "Operations", "Tables", "WebSocket"],
-    "http.aheadHashes": ["RESP"], "http.okHead": ["Tables"], "http.listingSerial": ["Tables"],
-    "http.socketSerial": ["WebSocket"], "http.plainTable": ["Tables"],
+    "http.head": ["Member"], "http.scratch": ["Operations", "WebSocket"],
+    "http.aheadHashes": ["RESP"], "http.socketSerial": ["WebSocket"],
 
-    "resp.called": ["Cluster"], "resp.stalled": ["Mail"], "resp.continues": ["Store"],
+    // A transaction runs commands, and answers as they do.
+    "resp.channels": ["Transactions"], "resp.continues": ["Transactions"],
+    "resp.lookup": ["Transactions"], "resp.mustSend": ["Transactions"],
+    "resp.mutes": ["Transactions"], "resp.out": ["Transactions"],
+    "resp.waitingWriters": ["Transactions"], "resp.stalled": ["Mail", "Transactions"],
+    "resp.called": ["Member"],
 ]
 
 /// `self.peers.isNew` and `shard.peers.isNew` count, `start.accounts.jwtKey` does not. Swift
@@ -105,10 +98,10 @@ private func uses(in line: Substring, of members: [String: Set<String>]) -> [Str
 
     @Test func `a planted breach is found`() {
         let planted: [Substring] = ["        if peers.isNew { transport.freeCount += 1 }"]
-        let found = Self.breaches(in: planted, folder: "Tables")
+        let found = Self.breaches(in: planted, folder: "HTTP")
         #expect(found == ["peers.isNew", "transport.freeCount"])
         #expect(Self.breaches(in: planted, folder: "Shard").isEmpty)
-        #expect(Self.breaches(in: ["resp.pointee.mutes"], folder: "Store") == ["resp.mutes"])
+        #expect(Self.breaches(in: ["resp.pointee.mutes"], folder: "Commit") == ["resp.mutes"])
         #expect(
             Self.breaches(in: ["// peers.isNew", "start.peers.isNew"], folder: "RESP").isEmpty)
     }

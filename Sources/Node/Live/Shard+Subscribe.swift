@@ -1,5 +1,6 @@
 import Accounts
 import HTTPAPI
+import Replication
 import Storage
 import Identity
 import Keyspace

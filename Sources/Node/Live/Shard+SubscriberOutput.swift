@@ -395,7 +395,7 @@ extension Shard {
         line.sendCount = count
         unsafe stream.pointee.flags.insert(.sendingPiece)
         let start = unsafe FramePool.sentBytes(piece.pointee.frame) + Int(piece.pointee.start)
-        if unsafe transport.send(line, start, count: Int(count)) {
+        if unsafe transport.sendBytes(line, start, count: Int(count)) {
             pieceSent(line, number)
             return true
         }

@@ -4,6 +4,7 @@ import Storage
 import Cluster
 import Keyspace
 import Machine
+import Synchronization
 import Wire
 
 /// Requests about the cluster, from clients and from other nodes.
@@ -44,7 +45,10 @@ extension Shard {
 
     /// Why this node is not ready to serve as a member; nil if it is.
     var clusterRefusal: ErrorText? {
-        guard let view = peers.exchange.view.withLock({ $0 }) else { return nil }
+        guard let view = peers.exchange.view.withLock({ $0 }) else {
+            return turn.nowMs < peers.exchange.expectedUntilMs.load(ordering: .relaxed)
+                ? "The node runs alone, but a cluster expects a member here: see its log" : nil
+        }
         if let trouble = view.trouble { return ErrorText(trouble) }
         return view.isCaughtUp ? nil : "The node is catching up with its cluster: \(view.waitsFor)"
     }

@@ -1,3 +1,4 @@
+import Replication
 import Storage
 import Cluster
 import Journal

@@ -203,7 +203,8 @@ import Wire
             wakeMs = earlier(wakeMs, turn.nowMs + Self.backlogRetryMs)
         }
         wakeMs = earlier(wakeMs, earlier(waitingDueMs, clusterDueMs))
-        wakeMs = earlier(wakeMs, earlier(nextTimedSnapshotMs, accounts.nextDueMs))
+        if !isLoading { wakeMs = earlier(wakeMs, store.nextTimedSnapshotMs) }
+        wakeMs = earlier(wakeMs, accounts.nextDueMs)
         let timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
         guard unsafe state.pointee.shardCount > 1 else { return timeout }
         unsafe state.pointee.wakeFlags[number].fallAsleep()

@@ -187,13 +187,13 @@ extension Shard {
             let link = unsafe transport.pool.links[Int(block)]
             let count = link.end &- link.start
             line.sendCount = count
-            hasLeft = unsafe transport.send(
+            hasLeft = unsafe transport.sendBytes(
                 line, UnsafePointer(transport.pool.bytes(of: block) + Int(link.start)),
                 count: Int(count))
         } else {
             let (bytes, count) = unsafe nextBytes(ofLong: block)
             line.sendCount = count
-            hasLeft = unsafe transport.send(line, bytes, count: Int(count))
+            hasLeft = unsafe transport.sendBytes(line, bytes, count: Int(count))
         }
         if hasLeft {
             dropSent(line)

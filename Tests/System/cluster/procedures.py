@@ -443,6 +443,40 @@ def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
 
 
 @LONG.append
+def one_wrong_clock_does_not_stop_the_two_that_start_after_it(nodes, spare):
+    if not (libraries := glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")):
+        return "no libfaketime"
+    with three_running(spare) as (one, two, wrong):
+        data = Data([one, two, wrong])
+        together(Member.drain, [one, two, wrong])
+        wrong.environment = {"LD_PRELOAD": libraries[0], "FAKETIME": "+2h", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+        await_warning(wrong.start(), "no majority", wrong.run_start)
+        await_warning(one.start(), "clock far from the other members", one.run_start)
+        together(Member.wait_ready, [one, two.start()])
+        await_warning(wrong, "clock far from the other members", wrong.run_start)
+        wrong.wipe()
+        wrong.environment = {}
+        data.check([one, two, wrong.start(one)])
+
+
+@LONG.append
+def a_first_node_that_lost_its_directory_is_not_ready_as_a_second_database(nodes, spare):
+    with three_running(spare) as (one, two, three):
+        one.wipe()
+        await_warning(one.start(), "a cluster expects a member here", one.run_start)
+        one.expect(503, "GET", "/ready")
+
+
+@LONG.append
+def a_directory_with_new_rights_is_no_copy(nodes, spare):
+    with members(2, spare.command[:3]) as (one, two):
+        two.start(one.start().wait_ready()).wait_ready()
+        together(Member.drain, [one, two])
+        os.chmod(one.directory + "/lock", 0o640)
+        same(one.start().wait_ready().redis("SET", "alone", 1), "OK")
+
+
+@LONG.append
 def eviction_holds_for_the_whole_cluster(nodes, spare):
     with members(2, spare.command[:3]) as (one, two):
         one.start(None, "--eviction", "lru").wait_ready()
