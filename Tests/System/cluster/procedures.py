@@ -411,7 +411,7 @@ def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
                 return redis("SET", lock, 1, "NX", "EX", 1800)
         set_clock(0)
         wrong.environment = {"LD_PRELOAD": libraries[0], "FAKETIME_TIMESTAMP_FILE": path, "FAKETIME_NO_CACHE": "1",
-                             "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+                             "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
         data = Data([one.start().wait_ready(), two.start(one).wait_ready(), wrong.start(one)])
         same(takes(Strong(one), "strong"), "OK")
         for seconds in [-10, 3600]:
@@ -440,6 +440,7 @@ def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
         same(is_down(wrong, "SET", "ahead", 1), True)
         set_clock(0)
         data.check([one, two, wrong])
+        same((wrong.redis("EXISTS", "lock-10", "lock3600"), takes(Strong(wrong), "strong")), (2, None))
 
 
 @LONG.append

@@ -273,7 +273,7 @@ def a_minority_refuses_strong_requests_and_shows_no_write_of_its_own(nodes, spar
 def a_node_that_missed_more_than_the_strong_log_keeps_takes_a_copy(nodes, spare):
     make_strong(nodes[0])
     redis, late = Strong(nodes[0]), nodes[2]
-    same(redis.error(["MULTI"], *[("SETRANGE", f"{{big}}{key}", 8_000_000, "x") for key in "ab"], ["EXEC"]), "ERR")
+    same(redis.error(["MULTI"], *[("SETRANGE", f"{{big}}{key}", 8_000_000, "x") for key in "ab"], ["EXEC"]), "EXECABORT")
     redis("SET", "deleted", 1)
     same(Strong(late).pipeline(("GET", "deleted"), ("EXISTS", "{big}a")), ["1", 0])
     late.drain()
