@@ -102,7 +102,8 @@ public import Synchronization
     /// Until this monotonic time, a cluster misses a member at the address of this single node.
     public let expectedUntilMs = Atomic<UInt64>(0)
     /// The highest stamp of this node's own writes. The shards' outboxes raise it.
-    public nonisolated(unsafe) let newestStamp = UnsafeMutablePointer<Atomic<UInt64>>.allocate(capacity: 1)
+    public nonisolated(unsafe) let newestStamp = UnsafeMutablePointer<Atomic<UInt64>>.allocate(
+        capacity: 1)
     /// The stamp of the strong log after this node's last proposal.
     public let agreedStamp = Atomic<UInt64>(0)
     /// The cluster state that this node reports; nil if the node is alone.

@@ -100,9 +100,8 @@ extension ClusterThread {
             if isWhole { unread.remove(origin) }
             if journal.next.membership[origin] == nil {
                 // Nobody waits for the time of a removed member's wrong clock.
-                let referenceMs = stampMs
                 for place in batches.indices {
-                    batches[place].batch.entries.removeAll { isFarAhead($0.stamp, of: referenceMs) }
+                    batches[place].batch.entries.removeAll { isFarAhead(ms: $0.stamp.milliseconds) }
                 }
             } else if origin != journal.next.origin,
                 let end = batches.firstIndex(where: { isFarAhead($0.batch) })

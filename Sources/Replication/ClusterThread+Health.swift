@@ -15,6 +15,8 @@ struct MemberHealth {
     var block: WriteBlock?
     /// The members whose changes wait because of their stamps.
     var heldBack: Set<Origin> = []
+    /// From this time on, the node's clock has been compared with another member's.
+    var clockCheckedMs = Int64.max
     var hadMajority = true
     var hasNamedAbsent = false
     var lostCount: UInt64 = 0
@@ -55,15 +57,14 @@ extension ClusterThread {
     }
 
     /// Whether following this stamp would take the node's clock far ahead.
-    func isFarAhead(_ stamp: Stamp, of referenceMs: Int64) -> Bool {
-        stamp.milliseconds - referenceMs > HybridClock.driftMaxMs
-    }
+    func isFarAhead(ms: Int64) -> Bool { ms - stampMs > HybridClock.driftMaxMs }
+
+    /// Whether other members may follow this node's stamps.
+    var hasTrustedClock: Bool { nowMs >= health.clockCheckedMs && !clock.isFar }
 
     /// Such a batch waits until its time has come.
     func isFarAhead(_ batch: Batch) -> Bool {
-        let referenceMs = stampMs
-        return isFarAhead(batch.claim, of: referenceMs)
-            || batch.entries.contains { isFarAhead($0.stamp, of: referenceMs) }
+        isFarAhead(ms: batch.entries.reduce(batch.claim) { max($0, $1.stamp) }.milliseconds)
     }
 
     /// Whether a live batch has to wait. Warns of the first one.

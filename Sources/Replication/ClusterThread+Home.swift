@@ -43,6 +43,8 @@ extension ClusterThread {
         doubtUntilMs = min(doubtUntilMs, nowMs + 2 * settings.silenceMaxMs)
         guard awaitsContact else { return }
         awaitsContact = false
+        // A member of an earlier version reports no clocks.
+        health.clockCheckedMs = min(health.clockCheckedMs, nowMs + settings.silenceMaxMs)
         // Until now no member could answer, and this node could not see which changes it lacks.
         // So its request for the home starts again, with the whole timeout.
         home.doubt(at: nowMs)
@@ -98,11 +100,15 @@ extension ClusterThread {
             journal.next.membership[sender] != nil
         else { return }
         noteAlive(sender)
+        // The stamps of a node with a wrong clock would become those of the next home.
+        if case .ask(let ask) = note, isFarAhead(ms: ask.stampMs) { return }
+        if case .renew(let ask) = note, isFarAhead(ms: ask.stampMs) { return }
         if let answer = home.receive(note, from: sender, at: nowMs) { send(answer, to: sender) }
         switch note {
         case .ask, .grant, .renew, .renewed: break
         case .health(let reported, let clocks):
             clock.note(clocks, of: sender, at: nowMs)
+            health.clockCheckedMs = min(health.clockCheckedMs, nowMs + 1)
             self.note(reported, of: sender)
         case .check(let wanted):
             guard let mark = replica?.marks[sender], mark >= wanted else { return }
@@ -189,7 +195,7 @@ extension ClusterThread {
         case .arrive(let hasMajority, let afterMs):
             unread = []
             let stamp = Stamp(
-                milliseconds: min(afterMs, stampMs + HybridClock.driftMaxMs), counter: 0, origin: 0)
+                milliseconds: isFarAhead(ms: afterMs) ? 0 : afterMs, counter: 0, origin: 0)
             setBarrier(.merged) { $0.openHome(hasMajority: hasMajority, after: stamp) }
         case .leave: setBarrier(.closed) { $0.setBarrier(.drained) { $0.home.left() } }
         case .fetch(let origin): askCopy(of: origin)

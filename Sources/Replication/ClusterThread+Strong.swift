@@ -105,7 +105,7 @@ extension ClusterThread {
     private func beginRound() {
         // Without a majority, start no round. Clients can then get a definite error: nothing was
         // changed.
-        guard let since = strong.waitingSince, hasMajority, !clock.isFar,
+        guard let since = strong.waitingSince, hasMajority, hasTrustedClock,
             regrouping == nil, !journal.next.isRegrouping,
             strong.round.map({ $0.drafts.count == exchange.shardCount }) ?? true
         else { return }
