@@ -35,7 +35,7 @@ struct Samples: ~Copyable {
     let room = UnsafeMutableRawBufferPointer.allocate(byteCount: 4096, alignment: 16)
     var resp = RESPWriter()
     var space: Keyspace
-    var log: LogWriter
+    var log: JournalWriter
     private let key = UnsafeMutableRawBufferPointer.allocate(byteCount: keyBytes, alignment: 8)
 
     /// Made when it is first asked for, and never again.
@@ -63,10 +63,11 @@ struct Samples: ~Copyable {
         self.space = space
         let disk = SimulatedDisk(seed: 1)
         let epoch = Epoch(node: NodeID(high: 1, low: 2), number: 1, salt: 3, shards: 1)
-        let sizes = LogWriter.Sizes(firstBytes: 64 << 20, bytesMax: 1 << 40, growthBytes: 1 << 20)
-        let wish = LogWriter.firstSegment(epoch, shard: 0, sizes: sizes)
+        let sizes = JournalWriter.Sizes(
+            firstBytes: 64 << 20, bytesMax: 1 << 40, growthBytes: 1 << 20)
+        let wish = JournalWriter.firstSegment(epoch, shard: 0, sizes: sizes)
         guard let first = try? wish.make(disk) else { fatalError("no log") }
-        log = LogWriter(first, sizes: sizes)
+        log = JournalWriter(first, sizes: sizes)
     }
 
     /// The key of a record: ten digits, in no order.
@@ -91,9 +92,9 @@ struct Samples: ~Copyable {
         }
     }
 
-    func record(_ key: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer) -> LogRecord {
+    func record(_ key: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer) -> JournalRecord {
         let table: StaticString = "default"
-        var record = LogRecord()
+        var record = JournalRecord()
         record.table = UnsafeRawBufferPointer(start: table.utf8Start, count: 7)
         record.key = key
         record.value = value

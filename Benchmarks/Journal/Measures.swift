@@ -3,15 +3,15 @@ import Keyspace
 import Simulation
 
 /// One shard's log: encoding, framing, and replay.
-func measureLog(_ count: Int) {
+func measureJournal(_ count: Int) {
     let disk = SimulatedDisk(seed: 1)
     let epoch = Epoch(node: node, number: 1, salt: 3, shards: 1)
     // A single segment of everything, so that it is the writer that is measured.
-    let sizes = LogWriter.Sizes(
+    let sizes = JournalWriter.Sizes(
         firstBytes: count * 460 + (1 << 20), bytesMax: 1 << 40, growthBytes: 1 << 20)
-    let wish = LogWriter.firstSegment(epoch, shard: 0, sizes: sizes)
+    let wish = JournalWriter.firstSegment(epoch, shard: 0, sizes: sizes)
     guard let first = try? wish.make(disk) else { return }
-    var log = LogWriter(first, sizes: sizes)
+    var log = JournalWriter(first, sizes: sizes)
     let key = Words.key(5)
     let value = Words.value(5, bytes: valueBytes)
     key.withUnsafeBytes { key in
@@ -87,7 +87,7 @@ func measureSnapshot(_ count: Int) {
     var manifest = Recovery.none.manifest([], beginning: epoch)
     manifest = manifest.covered(by: header, firstSegments: [1])
     try? manifest.write(disk)
-    if let first = try? LogWriter.firstSegment(epoch, shard: 0).make(disk) {
+    if let first = try? JournalWriter.firstSegment(epoch, shard: 0).make(disk) {
         disk.close(first.file)
     }
     guard let recovery = try? Recovery.open(disk), let verdicts = try? recovery.examine(disk)

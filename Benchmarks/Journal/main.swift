@@ -26,8 +26,8 @@ func rounded(_ number: Double, _ places: Int = 1) -> String {
 
 func record(
     _ number: Int, _ key: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer
-) -> LogRecord {
-    var record = LogRecord()
+) -> JournalRecord {
+    var record = JournalRecord()
     let name: StaticString = "default"
     record.table = UnsafeRawBufferPointer(start: name.utf8Start, count: 7)
     record.key = key
@@ -42,5 +42,5 @@ func record(
     return record
 }
 
-if what == "log" || what == "all" { measureLog(count) }
+if what == "log" || what == "all" { measureJournal(count) }
 if what == "snapshot" || what == "all" { measureSnapshot(count) }

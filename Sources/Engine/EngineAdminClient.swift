@@ -28,9 +28,9 @@ final class EngineAdminClient {
             unsafe JetStreamAnswer.string("server_id", in: $0) ?? ""
         }
         NATSWriter.connect(
-            user: address.user, password: address.password, name: "needletail keeper",
+            user: address.user, password: address.password, name: "needletail supervisor",
             needsTLS: false, to: &socket.output)
-        NATSWriter.subscribe("_INBOX.keeper.\(serverID).*", as: 1, to: &socket.output)
+        NATSWriter.subscribe("_INBOX.admin.\(serverID).*", as: 1, to: &socket.output)
     }
 
     private static let strange = EngineFailure("its answer is not understood")
@@ -76,7 +76,7 @@ final class EngineAdminClient {
     ) throws(EngineFailure) -> [UInt8] {
         useUp()
         number += 1
-        let reply = "_INBOX.keeper.\(serverID).\(number)"
+        let reply = "_INBOX.admin.\(serverID).\(number)"
         NATSWriter.publish(subject, replyTo: reply, Array(body.utf8), to: &socket.output)
         let endMs = Clock.monotonicMs() + waitMs
         while true {

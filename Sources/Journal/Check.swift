@@ -12,7 +12,7 @@ public struct CheckReport: Sendable {
     public var snapshotRecords: UInt64 = 0
     public var snapshotTombstones: UInt64 = 0
     public var logs = 0
-    /// Changes in the logs that are not in the snapshot.
+    /// Changes in the journals that are not in the snapshot.
     public var changes: UInt64 = 0
 
     public var isSound: Bool { damage.isEmpty }
@@ -22,7 +22,7 @@ public struct CheckReport: Sendable {
 public struct Salvage: Sendable {
     public private(set) var report = CheckReport()
     private let recovery: Recovery
-    private var verdicts: [[LogSource.Verdict]] = []
+    private var verdicts: [[JournalSource.Verdict]] = []
     /// The intact blocks of the snapshot.
     private var blocks: [SnapshotFooter.Block] = []
 
@@ -60,7 +60,7 @@ public struct Salvage: Sendable {
                 found = try Recovery(
                     likely, snapshot, contents, isGuessed: manifest == nil)
             } catch {
-                // The snapshot and the manifest don't belong together: trust the logs.
+                // The snapshot and the manifest don't belong together: trust the journals.
                 snapshot = nil
                 found = try? Recovery(likely, nil, contents, isGuessed: manifest == nil)
             }
@@ -69,9 +69,9 @@ public struct Salvage: Sendable {
         report.node = recovery.node
         report.leftovers = recovery.leftovers
         for logs in recovery.epochs {
-            var each: [LogSource.Verdict] = []
+            var each: [JournalSource.Verdict] = []
             for log in logs {
-                var verdict = LogSource.Verdict(last: log.start)
+                var verdict = JournalSource.Verdict(last: log.start)
                 do throws(JournalFailure) { try log.follow(disk, &verdict) } catch {
                     try Salvage.note(error, &damage)
                 }

@@ -50,7 +50,7 @@ func judging<Answer>(
     do throws(Damage) { return try reading() } catch { throw .damage(error) }
 }
 
-/// A log tail that was torn by a power cut or a kill, and has been cut off.
+/// A journal tail that was torn by a power cut or a kill, and has been cut off.
 public struct Cut: Hashable, Sendable, CustomStringConvertible {
     public var file: String
     public var offset: Int

@@ -3,7 +3,7 @@
 /// ```
 /// manifest                                which of the files below count
 /// storage.db                              the snapshot
-/// journal/<epoch>-<shard>-<sequence>.log  the logs, a writer and its segments each
+/// journal/<epoch>-<shard>-<sequence>.log  the journals, a writer and its segments each
 /// ```
 ///
 /// A file that is being written has the suffix `.new` until it is complete.
@@ -39,7 +39,7 @@ public struct Epoch: Hashable, Sendable {
     /// A secret random value that seeds every checksum in the run's logs. So a client cannot craft
     /// a value that recovery would mistake for a frame.
     public var salt: UInt64
-    /// How many shards the run has: the number of logs.
+    /// How many shards the run has: the number of journals.
     public var shards: Int
 
     public init(node: NodeID, number: UInt64, salt: UInt64, shards: Int) {

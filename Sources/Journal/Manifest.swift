@@ -50,7 +50,7 @@ public struct Manifest: Hashable, Sendable {
     /// Oldest first; the last is the running one.
     public var runs: [Run]
 
-    /// 2: the logs may change a string's expiry by a splice. The layout is that of version 1.
+    /// 2: the journals may change a string's expiry by a splice. The layout is that of version 1.
     public static let version: UInt32 = 2
     static let bytesMax = 64 << 20
     private static let magic: StaticString = "ntl-man\n"

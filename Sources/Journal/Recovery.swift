@@ -19,8 +19,8 @@ public struct Recovery: Sendable {
     /// Nil for a directory that no node has used.
     public let manifest: Manifest?
     public let snapshot: SnapshotSource?
-    /// The logs to replay, by epoch (oldest first), then by shard.
-    public let epochs: [[LogSource]]
+    /// The journals to replay, by epoch (oldest first), then by shard.
+    public let epochs: [[JournalSource]]
     /// Files nothing refers to.
     public let leftovers: [String]
 
@@ -43,12 +43,12 @@ public struct Recovery: Sendable {
     }
 
     /// Determines which logs to replay. `isGuessed`: the manifest was lost and reconstructed, so
-    /// the logs' ends are guesses.
+    /// the journals' ends are guesses.
     init(
         _ manifest: Manifest, _ snapshot: SnapshotSource?, _ contents: Contents,
         isGuessed: Bool = false
     ) throws(JournalFailure) {
-        var epochs: [[LogSource]] = []
+        var epochs: [[JournalSource]] = []
         var named: Set<String> = []
         for run in manifest.runs {
             let epoch = manifest.epoch(run)
@@ -59,14 +59,14 @@ public struct Recovery: Sendable {
                 throw .damage(
                     Damage(FileNames.snapshot, 0, "it is of another run than the manifest's"))
             }
-            var logs: [LogSource] = []
+            var logs: [JournalSource] = []
             for (shard, log) in run.logs.enumerated() {
                 let sequences = contents.segments
                     .filter { $0.epoch == run.number && $0.shard == shard }
                     .map(\.sequence).filter { log.firstSegment > 0 && $0 >= log.firstSegment }
                     .sorted()
                 logs.append(
-                    LogSource(
+                    JournalSource(
                         epoch: epoch, shard: shard,
                         start: max(log.start, covered?.header.starts[shard] ?? 0),
                         end: log.end, reached: covered?.footer.ends[shard] ?? 0,
@@ -92,10 +92,10 @@ public struct Recovery: Sendable {
     }
 
     /// Follows every log to its end, one after the other.
-    public func examine(_ disk: any Disk) throws(JournalFailure) -> [[LogSource.Verdict]] {
-        var verdicts: [[LogSource.Verdict]] = []
+    public func examine(_ disk: any Disk) throws(JournalFailure) -> [[JournalSource.Verdict]] {
+        var verdicts: [[JournalSource.Verdict]] = []
         for logs in epochs {
-            var each: [LogSource.Verdict] = []
+            var each: [JournalSource.Verdict] = []
             for log in logs { each.append(try log.examine(disk)) }
             verdicts.append(each)
         }
@@ -104,7 +104,7 @@ public struct Recovery: Sendable {
 
     /// Syncs the data that was read, and removes unreferenced files.
     public func settle(
-        _ disk: any Disk, _ verdicts: [[LogSource.Verdict]]
+        _ disk: any Disk, _ verdicts: [[JournalSource.Verdict]]
     ) throws(JournalFailure) {
         do throws(DiskFailure) {
             // After a kill, a manifest that was just renamed into place may not be durable yet.
@@ -121,16 +121,17 @@ public struct Recovery: Sendable {
         }
     }
 
-    /// Frees obsolete log space once `manifest` records where the logs end. Failed operations are
+    /// Frees obsolete log space once `manifest` records where the journals end. Failed operations are
     /// retried at the next start.
-    public func trim(_ disk: any Disk, _ verdicts: [[LogSource.Verdict]], _ manifest: Manifest) {
+    public func trim(_ disk: any Disk, _ verdicts: [[JournalSource.Verdict]], _ manifest: Manifest)
+    {
         for (logs, each) in zip(epochs, verdicts) {
             for (log, verdict) in zip(logs, each) { try? log.trim(disk, verdict) }
         }
         for path in (try? manifest.unneeded(disk)) ?? [] { try? disk.remove(path) }
     }
 
-    /// Passes all valid records for one shard of `count` to `body`: the snapshot, then the logs,
+    /// Passes all valid records for one shard of `count` to `body`: the snapshot, then the journals,
     /// oldest first. A record may come more than once, or after a newer one, so the receiver must
     /// let the highest stamp win. A key's last change comes last, so an evicted record does not
     /// come back.
@@ -142,10 +143,10 @@ public struct Recovery: Sendable {
     ///
     /// Every shard of the new run calls this on its own thread.
     public func read(
-        _ disk: any Disk, for shard: Int, of count: Int, verdicts: [[LogSource.Verdict]],
+        _ disk: any Disk, for shard: Int, of count: Int, verdicts: [[JournalSource.Verdict]],
         undone: [Set<UInt64>]? = nil, withSlots: Bool = true,
-        passedOver: (borrowing LogRecord) -> Void = { _ in },
-        _ body: (borrowing LogRecord) -> Void
+        passedOver: (borrowing JournalRecord) -> Void = { _ in },
+        _ body: (borrowing JournalRecord) -> Void
     ) throws(JournalFailure) {
         let undone = undone ?? self.undone(verdicts)
         if let snapshot {
@@ -171,14 +172,14 @@ public struct Recovery: Sendable {
     }
 
     /// The incomplete transactions of each epoch.
-    public func undone(_ verdicts: [[LogSource.Verdict]]) -> [Set<UInt64>] {
+    public func undone(_ verdicts: [[JournalSource.Verdict]]) -> [Set<UInt64>] {
         verdicts.map { TransactionsSeen.undone($0) }
     }
 
     /// The manifest for a new run on top of the recovered state. Each new log starts at segment 1,
     /// after position 0.
     public func manifest(
-        _ verdicts: [[LogSource.Verdict]], beginning epoch: Epoch
+        _ verdicts: [[JournalSource.Verdict]], beginning epoch: Epoch
     ) -> Manifest {
         var runs: [Manifest.Run] = []
         for (logs, each) in zip(epochs, verdicts) {

@@ -28,7 +28,7 @@ public struct Replay {
 
     /// Keeps an uncommitted transaction's change to a value that a later splice may build on.
     public mutating func passOver(
-        _ record: borrowing LogRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
+        _ record: borrowing JournalRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
         at now: Int64
     ) {
         let isSplice = record.kind == .spliced
@@ -47,7 +47,7 @@ public struct Replay {
     /// Applies a record to the keyspace. `contentType` is this run's number for the record's
     /// content type.
     public mutating func take(
-        _ record: borrowing LogRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
+        _ record: borrowing JournalRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
         at now: Int64, into keyspace: inout Keyspace
     ) -> Keyspace.Applied {
         if record.kind == .evicted {
@@ -77,7 +77,7 @@ public struct Replay {
     }
 
     private static func incoming(
-        _ record: borrowing LogRecord, _ key: Key, _ owner: Principal, _ contentType: UInt16
+        _ record: borrowing JournalRecord, _ key: Key, _ owner: Principal, _ contentType: UInt16
     ) -> Incoming {
         unsafe Incoming(
             key, Value(record.valueKind, record.value, contentType: contentType),
@@ -119,7 +119,7 @@ public struct Replay {
     }
 }
 
-extension LogRecord {
+extension JournalRecord {
     /// Whether this is a whole string that is logged again whenever its expiry changes.
     fileprivate var isShortString: Bool {
         unsafe kind == .updated && valueKind.isString && value.count < Record.roomyFrom

@@ -1,6 +1,6 @@
 import Keyspace
 
-/// One file of a log, as its name and its header describe it.
+/// One file of a journal, as its name and its header describe it.
 ///
 /// ```
 ///  0  "ntl-log\n"
@@ -18,7 +18,7 @@ public struct Segment: Hashable, Sendable {
     public var epoch: Epoch
     public var shard: Int
     public var sequence: UInt32
-    /// The file's minimum length, from before its first use until the log's end is recorded. 0 in
+    /// The file's minimum length, from before its first use until the journal's end is recorded. 0 in
     /// files from an older version.
     public var bytes: UInt32
 
@@ -106,12 +106,12 @@ public struct Segment: Hashable, Sendable {
 /// 20  u32  CRC-32C of bytes 0..<20, begun with the segment's key
 /// ```
 ///
-/// A frame without records says only how far the log was synced. The next begins at the next
+/// A frame without records says only how far the journal was synced. The next begins at the next
 /// multiple of eight. The head has a checksum of its own, so that its watermark can be trusted even
 /// where its records were torn.
 struct Frame {
     var bytes: Int
-    /// The log continues in the next segment, which was durable before this frame was written.
+    /// The journal continues in the next segment, which was durable before this frame was written.
     var isLast: Bool
     var sum: UInt32
     var first: CommitPosition

@@ -94,7 +94,7 @@ struct SegmentReader: ~Copyable {
 @safe
 struct RecordSteps {
     enum Step {
-        case record(LogRecord)
+        case record(JournalRecord)
         case part(TransactionPart, records: Int)
         /// A transaction's end record.
         case transaction(TransactionEnd)
@@ -117,7 +117,7 @@ struct RecordSteps {
         guard count >= TransactionPart.fixedBytes, count <= left else { return .unknown }
         let piece = unsafe base.bytes(offset, count)
         offset += count
-        if let record = unsafe LogRecord.decode(piece) { return .record(record) }
+        if let record = unsafe JournalRecord.decode(piece) { return .record(record) }
         if let (part, records) = unsafe TransactionPart.decode(piece) {
             return .part(part, records: records)
         }

@@ -22,7 +22,7 @@ public import Keyspace
 /// ```
 ///
 /// The shards keep running during a snapshot. So it has every change up to `starts`, and some later
-/// ones up to `ends`. Replaying the log after `starts` makes it consistent: the highest stamp wins.
+/// ones up to `ends`. Replaying the journal after `starts` makes it consistent: the highest stamp wins.
 enum SnapshotFormat {
     static let version: UInt32 = 1
     static let opening: StaticString = "ntl-snp\n"

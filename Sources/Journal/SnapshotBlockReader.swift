@@ -38,7 +38,7 @@ struct SnapshotBlockReader: ~Copyable {
     /// possibly after passing some records.
     mutating func read(
         _ entry: SnapshotFooter.Block, key: UInt32, withSlots: Bool = true,
-        _ body: (borrowing LogRecord) -> Void
+        _ body: (borrowing JournalRecord) -> Void
     ) -> Bool {
         let base = unsafe UnsafeRawPointer(packed.base)
         let count = Int(entry.bytes)
@@ -68,7 +68,7 @@ struct SnapshotBlockReader: ~Copyable {
     }
 
     private mutating func decode(
-        _ size: Int, _ count: Int, _ withSlots: Bool, _ body: (borrowing LogRecord) -> Void
+        _ size: Int, _ count: Int, _ withSlots: Bool, _ body: (borrowing JournalRecord) -> Void
     ) -> Bool {
         let base = unsafe UnsafeRawPointer(raw.base)
         guard size >= SnapshotBlock.prefixBytes, count > 0, let start = unsafe readNames(base, size)
@@ -104,7 +104,7 @@ struct SnapshotBlockReader: ~Copyable {
         var createdAt = 0
         var expiresAt = 0
         var replicatedAt = 0
-        var record = LogRecord()
+        var record = JournalRecord()
         for place in 0..<count {
             let flags = unsafe base.get(columns.flags + place, UInt8.self)
             guard flags & ~SnapshotBlock.Flag.all == 0 else { return false }

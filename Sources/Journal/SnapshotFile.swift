@@ -14,7 +14,7 @@ public import Keyspace
 ///
 /// `starts` and `ends` are taken while no transaction over shards is under way, so that the
 /// snapshot never holds half of one. If anything throws, call `abandon`: the previous snapshot and
-/// its logs stay valid.
+/// its journals stay valid.
 public final class SnapshotFile: @unchecked Sendable {
     public let header: SnapshotHeader
     public private(set) var footer = SnapshotFooter()
@@ -99,7 +99,7 @@ extension Manifest {
             runs: [Run(number: header.epoch.number, salt: header.epoch.salt, logs: logs)])
     }
 
-    /// Lists the log files that are obsolete once this manifest is written. Their removal may fail
+    /// Lists the journal files that are obsolete once this manifest is written. Their removal may fail
     /// and needs no sync: the next start removes any that remain.
     public func unneeded(_ disk: any Disk) throws(DiskFailure) -> [String] {
         try disk.list(FileNames.logs).filter { name in

@@ -33,7 +33,7 @@ public final class SnapshotRows: @unchecked Sendable {
         fill >= SnapshotRows.bytesTarget || records >= SnapshotRows.recordsTarget
     }
 
-    public func add(_ record: borrowing LogRecord) {
+    public func add(_ record: borrowing JournalRecord) {
         invariant(records < SnapshotBlock.recordsMax, "rows were added to a block beyond its end")
         let count = record.encodedBytes
         if fill + count > capacity { grow(fill + count) }
@@ -64,7 +64,7 @@ public final class SnapshotRows: @unchecked Sendable {
     }
 
     /// Calls `body` for each row, in order.
-    func each(_ body: (borrowing LogRecord) -> Void) {
+    func each(_ body: (borrowing JournalRecord) -> Void) {
         var steps = unsafe RecordSteps(UnsafeRawBufferPointer(start: bytes, count: fill))
         while case .record(let record) = steps.next() { body(record) }
     }

@@ -58,7 +58,7 @@ public struct SnapshotSource: Hashable, Sendable {
     /// may be omitted unless `withSlots` is set.
     public func read(
         _ disk: any Disk, for shard: Int, of count: Int, withSlots: Bool = true,
-        _ body: (borrowing LogRecord) -> Void
+        _ body: (borrowing JournalRecord) -> Void
     ) throws(JournalFailure) {
         let file = try asking { () throws(DiskFailure) in
             try disk.open(FileNames.snapshot, forWriting: false)

@@ -18,7 +18,7 @@ public import Keyspace
 public struct TransactionEnd: Hashable, Sendable {
     public struct Participant: Hashable, Sendable {
         public var shard: Int
-        /// The position of the last record of the transaction in this shard's log.
+        /// The position of the last record of the transaction in this shard's journal.
         public var last: CommitPosition
 
         public init(shard: Int, last: CommitPosition) {
@@ -29,7 +29,7 @@ public struct TransactionEnd: Hashable, Sendable {
 
     public var id: UInt64
     /// The other shards with records of the transaction. The coordinator's own records precede this
-    /// one in its log.
+    /// one in its journal.
     public var others: [Participant]
 
     public init(id: UInt64, others: [Participant] = []) {
@@ -82,8 +82,8 @@ public struct TransactionEnd: Hashable, Sendable {
     }
 }
 
-/// The transactions found while examining one log. Only numbers are kept, so even for a log full of
-/// transactions this takes an eighth of the log's size.
+/// The transactions found while examining one log. Only numbers are kept, so even for a journal full of
+/// transactions this takes an eighth of the journal's size.
 struct TransactionsSeen: Sendable {
     /// The ids of transactions with records in this log, possibly repeated.
     private(set) var begun: [UInt64] = []
@@ -91,7 +91,7 @@ struct TransactionsSeen: Sendable {
     /// each participant's shard and last position.
     private var ended: [UInt64] = []
 
-    mutating func note(_ record: borrowing LogRecord) {
+    mutating func note(_ record: borrowing JournalRecord) {
         guard record.transaction != 0, record.transaction != begun.last else { return }
         begun.append(record.transaction)
     }
@@ -125,7 +125,7 @@ struct TransactionsSeen: Sendable {
 
     /// The epoch's transactions that lack some records or their end record. There are few: only
     /// those in flight when the run ended.
-    static func undone(_ verdicts: [LogSource.Verdict]) -> Set<UInt64> {
+    static func undone(_ verdicts: [JournalSource.Verdict]) -> Set<UInt64> {
         var whole: [UInt64] = []
         for verdict in verdicts {
             whole += verdict.transactions.whole { shard, last in
@@ -161,7 +161,7 @@ struct TransactionsSeen: Sendable {
 public struct TransactionPart: Hashable, Sendable {
     public struct Participant: Hashable, Sendable {
         public var shard: Int
-        /// The position of the first record of this shard's part. A log that reaches it has the
+        /// The position of the first record of this shard's part. A journal that reaches it has the
         /// part, and all of it: a part lies within one frame.
         public var begins: CommitPosition
 

@@ -1,5 +1,5 @@
-/// Encodes records for replication to another node, in the log's format.
-extension LogRecord {
+/// Encodes records for replication to another node, in the journal's format.
+extension JournalRecord {
     /// The encoded record.
     public var travelling: [UInt8] {
         let count = encodedBytes
@@ -11,7 +11,7 @@ extension LogRecord {
 
     /// Decodes a record that fills `bytes` and points into them; nil if they are invalid.
     public init?(travelled bytes: UnsafeRawBufferPointer) {
-        guard let record = unsafe LogRecord.decode(bytes) else { return nil }
+        guard let record = unsafe JournalRecord.decode(bytes) else { return nil }
         self = record
     }
 }

@@ -215,7 +215,7 @@ extension CommandFacts {
     }
 
     /// Whether the command may add values to the log. Deletions and expiries do not.
-    public var mayLogMuch: Bool {
+    public var mayJournalMuch: Bool {
         flags.contains(.write) && !flags.isDisjoint(with: [.denyoom, .costly])
     }
 }

@@ -150,7 +150,7 @@ extension Call {
             // both keys.
             guard
                 copiesInSteps(walk, record)
-                    || store.hasLogRoom(changes: 2, valueBytes: record.valueCount)
+                    || store.hasJournalRoom(changes: 2, valueBytes: record.valueCount)
             else {
                 refuse(.unwritable)
                 return true
@@ -288,7 +288,7 @@ extension Call {
             return out.integer(0)
         }
         guard unsafe mayOverwrite(key) else { return out.error(RedisError.noPermission) }
-        guard store.hasLogRoom(changes: 2, valueBytes: record.valueCount) else {
+        guard store.hasJournalRoom(changes: 2, valueBytes: record.valueCount) else {
             return refuse(.unwritable)
         }
         var walk = MembersWalk()

@@ -198,14 +198,14 @@ extension Call {
     /// The second cut must not fail, so the memory and the log need room for both.
     private func cutsBothEnds(of list: ListForm, keeping bytes: Int) -> Bool {
         bytes > 64 << 10 && !store.isDrafting && store.keyspace.freeBytes > 2 * list.used
-            && store.hasLogRoom(changes: 4, valueBytes: 0)
+            && store.hasJournalRoom(changes: 4, valueBytes: 0)
     }
 
     /// Makes both cuts of LTRIM in one transaction.
     private func spliceTogether(
         _ key: UnsafeRawBufferPointer, _ first: ListSplice, _ second: ListSplice
     ) -> Bool {
-        let isAlone = store.logMark.transaction == 0
+        let isAlone = store.journalMark.transaction == 0
         if isAlone { store.beginAtomicWrites() }
         var command = unsafe command(.splice, key)
         command.splice = first

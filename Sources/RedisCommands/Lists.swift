@@ -118,7 +118,7 @@ extension Call {
         else { return out.error(RedisError.noPermission) }
         let place = fromFront ? 0 : source.place(before: source.used)
         let (bytes, next) = unsafe source.element(at: place)
-        guard store.hasLogRoom(changes: 2, valueBytes: bytes.count * 2) else {
+        guard store.hasJournalRoom(changes: 2, valueBytes: bytes.count * 2) else {
             return refuse(.unwritable)
         }
         let element = unsafe encoded(bytes)

@@ -23,9 +23,9 @@ extension Call {
                 }
             }
             if context.step == .allow { return out.ok() }
-            var bytes = Store.logBytes(changes: (words.count - 1) / Int(facts.keyStep))
+            var bytes = Store.journalBytes(changes: (words.count - 1) / Int(facts.keyStep))
             for place in 1..<words.count { bytes += unsafe words[place].count }
-            guard store.keepLogRoom(bytes, for: context.transaction) else {
+            guard store.keepJournalRoom(bytes, for: context.transaction) else {
                 return refuse(.unwritable)
             }
             out.ok()
@@ -38,7 +38,9 @@ extension Call {
                 guard unsafe mayOverwrite(words[1]) else {
                     return out.error(RedisError.noPermission)
                 }
-                guard store.keepLogRoom(Store.logBytes(changes: 1), for: context.transaction) else {
+                guard
+                    store.keepJournalRoom(Store.journalBytes(changes: 1), for: context.transaction)
+                else {
                     return refuse(.unwritable)
                 }
             }

@@ -34,8 +34,9 @@ extension Call {
         // The log reserves at most this much at once, and grows as the parts are written.
         let asked = min(bytes + bytes / 4, 32 << 20)
         // Other clients may fill the log between two parts, so reserve room for the final delete now.
-        if store.hasLogRoom(changes: 2, valueBytes: asked),
-            store.keepLogRoom(Store.logBytes(changes: 1), for: store.logMark.transaction)
+        if store.hasJournalRoom(changes: 2, valueBytes: asked),
+            store.keepJournalRoom(
+                Store.journalBytes(changes: 1), for: store.journalMark.transaction)
         {
             return true
         }

@@ -227,7 +227,7 @@ final class ClusterThread {
 
     // MARK: Beginning and ending
 
-    /// Starts taking part in the cluster recorded in the ledger.
+    /// Starts taking part in the cluster recorded in the journal.
     func begin() {
         let file = journal.next
         home = WriteLease(

@@ -39,7 +39,7 @@ struct ReplicaJournal: Records {
     }
 
     private static func slot(of record: [UInt8]) -> UInt16? {
-        unsafe record.withUnsafeBytes { unsafe LogRecord(travelled: $0)?.slot }
+        unsafe record.withUnsafeBytes { unsafe JournalRecord(travelled: $0)?.slot }
     }
 
     mutating func commit(_ entry: Entry) { if !isOwn { merge(entry) } }

@@ -283,8 +283,8 @@ struct JournalModel {
 
     /// Passes the log record of a change to `body`. The record is valid only during that call.
     static func withRecord<Answer>(
-        _ key: Int, _ kind: LogRecord.Kind, _ item: Item, _ splice: Splice? = nil,
-        transaction: Int = -1, _ body: (borrowing LogRecord) -> Answer
+        _ key: Int, _ kind: JournalRecord.Kind, _ item: Item, _ splice: Splice? = nil,
+        transaction: Int = -1, _ body: (borrowing JournalRecord) -> Answer
     ) -> Answer {
         var value: [UInt8] = []
         if let splice {
@@ -299,7 +299,7 @@ struct JournalModel {
         return unsafe Self.key(key).withUnsafeBytes { name in
             unsafe table(key).withUnsafeBytes { table in
                 unsafe value.withUnsafeBytes { value in
-                    var record = LogRecord()
+                    var record = JournalRecord()
                     record.kind = kind
                     record.slot = slots[key]
                     record.stamp = Stamp(rawValue: item.stamp)
@@ -352,7 +352,7 @@ struct JournalModel {
             keyspace.beginLoading(expecting: JournalModel.keysMax)
         }
 
-        func take(_ record: borrowing LogRecord) {
+        func take(_ record: borrowing JournalRecord) {
             guard let owner = owner(record) else { return }
             let applied = replay.take(
                 record, key(record), owner: owner, at: 0, into: &keyspace)
@@ -360,19 +360,19 @@ struct JournalModel {
             if applied == .outOfMemory { wrong = "there was no memory for a record" }
         }
 
-        func passOver(_ record: borrowing LogRecord) {
+        func passOver(_ record: borrowing JournalRecord) {
             guard let owner = owner(record) else { return }
             replay.passOver(record, key(record), owner: owner, at: 0)
         }
 
-        private func key(_ record: borrowing LogRecord) -> Key {
+        private func key(_ record: borrowing JournalRecord) -> Key {
             let number = unsafe JournalModel.keyNumber(record.key)
             let table = (number % 3 == 0 ? 1 : 0) + (number % 5 == 0 ? 2 : 0)
             return unsafe Key(TableNumber(table), record.key, keyspace.hashing)
         }
 
         /// The record's owner; nil if its key, slot, space and table do not match each other.
-        private func owner(_ record: borrowing LogRecord) -> Principal? {
+        private func owner(_ record: borrowing JournalRecord) -> Principal? {
             let key = unsafe JournalModel.keyNumber(record.key)
             guard key >= 0, key < JournalModel.keysMax, record.slot == JournalModel.slots[key],
                 record.space == JournalModel.space(key),

@@ -7,10 +7,10 @@ struct JournalRun {
     enum End { case cut, failed, drained }
 
     final class Shell {
-        var log: LogWriter
-        var sync: LogWriter.Sync?
+        var log: JournalWriter
+        var sync: JournalWriter.Sync?
 
-        init(_ log: consuming LogWriter) { self.log = log }
+        init(_ log: consuming JournalWriter) { self.log = log }
     }
 
     /// A snapshot under way.
@@ -138,7 +138,7 @@ struct JournalRun {
 
     private mutating func draw(
         _ key: Int, _ transaction: Int, _ random: inout Random
-    ) -> (LogRecord.Kind, JournalModel.Item, JournalModel.Change, JournalModel.Splice?) {
+    ) -> (JournalRecord.Kind, JournalModel.Item, JournalModel.Change, JournalModel.Splice?) {
         let there = state[key]
         if let there, !there.isTombstone, transaction < 0, random.once(in: 12) {
             return (
@@ -172,7 +172,7 @@ struct JournalRun {
     private func splice(
         _ key: Int, _ there: JournalModel.Item, _ list: [UInt64], _ transaction: Int,
         _ random: inout Random
-    ) -> (LogRecord.Kind, JournalModel.Item, JournalModel.Change, JournalModel.Splice?) {
+    ) -> (JournalRecord.Kind, JournalModel.Item, JournalModel.Change, JournalModel.Splice?) {
         let range =
             switch random.below(5) {
             case 0: 0..<0
@@ -375,7 +375,7 @@ struct JournalRun {
                 let key = under.next[shard]
                 under.next[shard] += 1
                 if home(key) == shard, let item = state[key] {
-                    let kind: LogRecord.Kind = item.isTombstone ? .deleted : .updated
+                    let kind: JournalRecord.Kind = item.isTombstone ? .deleted : .updated
                     JournalModel.withRecord(key, kind, item) { under.rows[shard].add($0) }
                 }
                 snapshot = under

@@ -79,7 +79,7 @@ public struct JournalTrial {
         var errno: Int32 = 0
     }
 
-    static let sizes = LogWriter.Sizes(firstBytes: 4096, bytesMax: 8192, growthBytes: 4096)
+    static let sizes = JournalWriter.Sizes(firstBytes: 4096, bytesMax: 8192, growthBytes: 4096)
 
     /// Runs the trial for one seed. Throws the first failure that it finds.
     public static func run(seed: UInt64) throws(Finding) -> Counts {
@@ -213,7 +213,7 @@ public struct JournalTrial {
         }
     }
 
-    private var recovered: (Recovery, [[LogSource.Verdict]])?
+    private var recovered: (Recovery, [[JournalSource.Verdict]])?
 
     private mutating func recover(
         shards: Int, past: inout Past?
@@ -238,7 +238,7 @@ public struct JournalTrial {
 
     /// Builds the state from all records that a recovery reads.
     static func read(
-        _ recovery: Recovery, _ verdicts: [[LogSource.Verdict]], _ disk: SimulatedDisk,
+        _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]], _ disk: SimulatedDisk,
         shards: Int, _ seed: UInt64
     ) throws -> [Int: JournalModel.Item] {
         var state: [Int: JournalModel.Item] = [:]
@@ -266,7 +266,7 @@ public struct JournalTrial {
 
     /// The positions that the previous run's logs reach, according to a recovery.
     private func reach(
-        _ past: Past, _ recovery: Recovery, _ verdicts: [[LogSource.Verdict]]
+        _ past: Past, _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]]
     ) -> [CommitPosition] {
         for (logs, each) in zip(recovery.epochs, verdicts)
         where logs[0].epoch.number == past.model.number {
@@ -280,7 +280,7 @@ public struct JournalTrial {
     }
 
     private mutating func judge(
-        _ past: Past, _ recovery: Recovery, _ verdicts: [[LogSource.Verdict]],
+        _ past: Past, _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]],
         _ state: [Int: JournalModel.Item]
     ) throws(Finding) {
         let last = reach(past, recovery, verdicts)
@@ -327,9 +327,9 @@ public struct JournalTrial {
         try disk.makeDirectory(FileNames.logs)
         var shells: [JournalRun.Shell] = []
         for shard in 0..<shards {
-            let wish = LogWriter.firstSegment(epoch, shard: shard, sizes: Self.sizes)
+            let wish = JournalWriter.firstSegment(epoch, shard: shard, sizes: Self.sizes)
             shells.append(
-                JournalRun.Shell(LogWriter(try wish.make(disk), sizes: Self.sizes)))
+                JournalRun.Shell(JournalWriter(try wish.make(disk), sizes: Self.sizes)))
         }
         let manifest = recovery.manifest(verdicts, beginning: epoch)
         // From here on the new manifest may be in effect, so the next recovery may see the new run.

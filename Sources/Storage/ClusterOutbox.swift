@@ -78,7 +78,7 @@ extension Store {
             outbox.late[hash] = nil
             outbox.spliced[hash] = nil
         }
-        let record = logRecord(of: change)
+        let record = journalRecord(of: change)
         outbox.changes.append(
             Entry(
                 key: [], value: record.travelling, stamp: change.stamp,
@@ -97,7 +97,7 @@ extension Store {
             unsafe splice.inserted.count < change.record.valueCount,
             outbox.spliced.count < ClusterOutbox.splicedMax || outbox.spliced[hash] != nil
         else { return shareLate(change) }
-        var record = logRecord(of: change)
+        var record = journalRecord(of: change)
         record.narrow(to: keyspace.spliced)
         var entry = Entry(key: [], value: record.travelling, stamp: change.stamp)
         entry.isSplice = true
@@ -123,7 +123,7 @@ extension Store {
         let info = tables[record.table]
         let owner = owners.identifier(of: record.owner.rawValue)
         let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var logged = unsafe LogRecord(
+        var logged = unsafe JournalRecord(
             walked: record, slot: Slot.of(record.key, offset: info.slotOffset),
             owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
             table: tables.name(record.table) ?? nobody, contentType: types.stored(record))

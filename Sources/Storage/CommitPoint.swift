@@ -3,7 +3,7 @@ public import Keyspace
 /// How far a shard's writes are safe, and the messages that wait for that.
 ///
 /// No message that reveals a write leaves the shard before the write is safe. A write is usually
-/// safe at the end of its turn, when it is in the log's file. Then replies are written as they
+/// safe at the end of its turn, when it is in the journal's file. Then replies are written as they
 /// come, and leave after the shard's commit. Where the disk has to confirm the write first, that takes
 /// longer. Then a reply that reveals the write is *held*: it is kept as a message between shards,
 /// and released when the write's position is safe. Messages are released in the order of their
@@ -21,7 +21,7 @@ public import Keyspace
     /// The disk has confirmed writes up to this position, and every record up to this stamp.
     public private(set) var synced: CommitPosition = 0
     public private(set) var syncedStamp = Stamp(rawValue: 0)
-    /// The log's file has every record up to this stamp.
+    /// The journal's file has every record up to this stamp.
     private(set) var writtenStamp = Stamp(rawValue: 0)
     /// Whether a write may be revealed only after the disk has confirmed it.
     public private(set) var waitsForDisk = false
@@ -41,7 +41,7 @@ public import Keyspace
     @inlinable @inline(__always)
     public func mustDelay(_ record: Record) -> Bool { waitsForDisk && record.stamp > syncedStamp }
 
-    /// The log's file has the writes up to this position, and every record up to the stamp.
+    /// The journal's file has the writes up to this position, and every record up to the stamp.
     mutating func wrote(_ position: CommitPosition, _ stamp: Stamp) {
         writtenStamp = stamp
         if !waitsForDisk { safe = max(safe, position) }

@@ -10,7 +10,7 @@ public struct LateEvents {
         public let table: TableNumber
         public let hash: UInt64
         public let key: [UInt8]
-        /// The log position of the last change.
+        /// The journal position of the last change.
         public var position: CommitPosition
         /// How many changes there were before the last one.
         public var skipped: UInt32 = 0

@@ -9,7 +9,7 @@ import Synchronization
 ///
 /// A user has a display name and an identifier that never changes, the `sub` of their tokens. A
 /// user gets a number when first seen, and keeps it for the life of the process. Records refer to
-/// the number, so no user is ever removed. Everything that leaves the process, above all the log,
+/// the number, so no user is ever removed. Everything that leaves the process, above all the journal,
 /// contains the identifier instead. Entries never move in memory, and are counted only when they
 /// are complete. So any shard reads them without a lock. Only the search for a number takes the
 /// lock, which happens when a token is seen for the first time.
@@ -110,7 +110,7 @@ import Synchronization
     /// The number of a user, who gets one now if they have none. nil: the name is too long, or
     /// there are too many users.
     ///
-    /// An empty name means that the name is not known yet: records are loaded from the log before
+    /// An empty name means that the name is not known yet: records are loaded from the journal before
     /// the accounts that name their owners. The first caller who knows the name fills it in. This
     /// must happen before names are read.
     public func number(adding id: Identifier, name: UnsafeRawBufferPointer) -> UInt32? {

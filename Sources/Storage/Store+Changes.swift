@@ -8,10 +8,10 @@ extension Store {
     /// The only way to run a command that may change the keyspace. Its changes are logged before
     /// anything else can use the keyspace.
     ///
-    /// If the log has no room for a write, the write is refused before it is carried out.
+    /// If the journal has no room for a write, the write is refused before it is carried out.
     @inlinable
     public mutating func change(_ command: borrowing Command) -> Reply {
-        guard hasLogRoom(for: command) else { return .unwritable }
+        guard hasJournalRoom(for: command) else { return .unwritable }
         let reply = keyspace.run(command, at: wallMs)
         if keyspace.changeCount > 0 { recordChanges() }
         if isJournalBehind || reply.status == .outOfMemory {
@@ -20,7 +20,7 @@ extension Store {
         return reply
     }
 
-    /// Runs a command whose room in the log was reserved before, so that nothing can refuse it.
+    /// Runs a command whose room in the journal was reserved before, so that nothing can refuse it.
     public mutating func changeInReservedRoom(_ command: borrowing Command) -> Reply {
         let reply = keyspace.run(command, at: wallMs)
         if keyspace.changeCount > 0 { recordChanges() }
@@ -73,34 +73,34 @@ extension Store {
             counts.evicted &+= 1
             if !outbox.isMergingEviction { reachMemoryLimit(for: 0) }
         }
-        var record = logRecord(of: change)
+        var record = journalRecord(of: change)
         if change.position == keyspace.spliced.position {
             record.narrow(to: keyspace.spliced)
         }
         // Evictions that made room do not belong to the transaction.
-        if logMark.transaction != 0, change.kind != .evicted {
-            record.transaction = logMark.transaction
-            if logMark.last == 0 { logMark.first = change.position }
-            logMark.last = change.position
+        if journalMark.transaction != 0, change.kind != .evicted {
+            record.transaction = journalMark.transaction
+            if journalMark.last == 0 { journalMark.first = change.position }
+            journalMark.last = change.position
         }
         unsafe journal.pointee.append(record)
     }
 
-    /// Converts a change to a log record, replacing the keyspace's numbers with names.
+    /// Converts a change to a journal record, replacing the keyspace's numbers with names.
     @inline(__always)
-    mutating func logRecord(of change: Change) -> LogRecord {
+    mutating func journalRecord(of change: Change) -> JournalRecord {
         learn(change.table)
         let info = tables[change.table]
         let owner = owners.identifier(of: change.record.owner.rawValue)
         let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        return unsafe LogRecord(
+        return unsafe JournalRecord(
             change, slot: Slot.of(change.record.key, offset: info.slotOffset),
             owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
             table: tables.name(change.table) ?? nobody,
             contentType: contentTypes.stored(change.record))
     }
 
-    @usableFromInline mutating func hasLogRoom(for command: borrowing Command) -> Bool {
+    @usableFromInline mutating func hasJournalRoom(for command: borrowing Command) -> Bool {
         var bytes = unsafe command.key.bytes.count + command.value.bytes.count
         switch command.kind {
         case .get, .touch, .count: return true
@@ -115,18 +115,18 @@ extension Store {
                 ? inserted * 6 + MemberBuffer.pagedBytesMin : inserted * 2 + ListForm.roomBytesMin
         }
         guard let journal = unsafe journal else { return false }
-        return unsafe journal.pointee.hasRoom(bytes + LogRecord.overheadBytesMax)
+        return unsafe journal.pointee.hasRoom(bytes + JournalRecord.overheadBytesMax)
     }
 
-    /// Whether the log has room for `count` changes together, with `valueBytes` bytes of values.
-    public mutating func hasLogRoom(changes count: Int, valueBytes: Int = 0) -> Bool {
+    /// Whether the journal has room for `count` changes together, with `valueBytes` bytes of values.
+    public mutating func hasJournalRoom(changes count: Int, valueBytes: Int = 0) -> Bool {
         guard let journal = unsafe journal else { return false }
-        return unsafe journal.pointee.hasRoom(Self.logBytes(changes: count) + valueBytes)
+        return unsafe journal.pointee.hasRoom(Self.journalBytes(changes: count) + valueBytes)
     }
 
     /// The most log space that changes take, besides the values that they write.
-    public static func logBytes(changes count: Int) -> Int {
-        count * (Key.bytesMax + LogRecord.overheadBytesMax + ListForm.roomBytesMin)
+    public static func journalBytes(changes count: Int) -> Int {
+        count * (Key.bytesMax + JournalRecord.overheadBytesMax + ListForm.roomBytesMin)
     }
 
     /// The most records that expiry, eviction and cleanup remove in one turn: a fraction of a

@@ -7,11 +7,11 @@ public struct TableClearing {
     public let table: TableNumber
     /// The key of the record that marks the table as cleared.
     public let mark: [UInt8]
-    /// The position of that record in the log.
+    /// The position of that record in the journal.
     public let position: CommitPosition
 }
 
-/// The key of a log record that says: this shard has cleared this table. The record's stamp is later
+/// The key of a journal record that says: this shard has cleared this table. The record's stamp is later
 /// than those of all records that the table had on this shard.
 ///
 /// The records themselves are deleted afterwards, and each deletion is logged. If the node stops
@@ -48,7 +48,7 @@ public struct ClearedMark: Sendable {
 /// at once, and they are deleted in slices between other requests.
 extension Store {
     private static var clearedAtOnceMax: Int { 1024 }
-    /// Records deleted in one step. The log must have room for all of them first.
+    /// Records deleted in one step. The journal must have room for all of them first.
     private static var clearBudget: Int { 64 }
     private static var clearingNs: UInt64 { 500_000 }
     /// How soon to try again while the disk is full, or has not yet confirmed that the table was
@@ -66,7 +66,7 @@ extension Store {
         if keyspace.count(of: table) > Self.clearedAtOnceMax, clearByMark(table) { return }
         var left = keyspace.count(of: table)
         while left > 0 {
-            guard hasLogRoom(changes: Self.clearBudget) else { return }
+            guard hasJournalRoom(changes: Self.clearBudget) else { return }
             left = keyspace.clear(table, budget: Self.clearBudget, at: wallMs)
             recordChanges()
             revealedWrite = keyspace.position
@@ -108,7 +108,7 @@ extension Store {
     }
 
     /// Deletes records of cleared tables, for a limited time each turn. This begins only when the
-    /// mark is safe in the log, and the transaction that wrote it, if any, has committed.
+    /// mark is safe in the journal, and the transaction that wrote it, if any, has committed.
     public mutating func continueClearing() {
         guard let due = clearingDueMs, nowMs >= due else { return }
         guard let first = clearings.first else {
@@ -119,7 +119,7 @@ extension Store {
         guard first.position <= deliverable else { return }
         let startNs = Clock.monotonicNs()
         repeat {
-            guard hasLogRoom(changes: Self.clearBudget) else { return }
+            guard hasJournalRoom(changes: Self.clearBudget) else { return }
             let isDone = keyspace.takeOutCleared(budget: Self.clearBudget, at: wallMs)
             recordChanges()
             if isDone {

@@ -6,9 +6,9 @@ import Synchronization
 
 /// The store's side of the journal: from loading to the last sync.
 extension Store {
-    /// Takes over the records and the log that loading has made for this shard.
+    /// Takes over the records and the journal that loading has made for this shard.
     public mutating func open(
-        _ loaded: consuming Keyspace, _ writer: consuming LogWriter, waker: Waker, evicts: Bool
+        _ loaded: consuming Keyspace, _ writer: consuming JournalWriter, waker: Waker, evicts: Bool
     ) {
         invariant(unsafe journal == nil, "a store was opened twice")
         keyspace = loaded
@@ -67,7 +67,7 @@ extension Store {
         unsafe journal.pointee.syncNext(at: nowMs, stamp: commitPoint.writtenStamp)
     }
 
-    /// Writes and closes the log. This is the last step before the shard's thread ends.
+    /// Writes and closes the journal. This is the last step before the shard's thread ends.
     public mutating func finishJournal() {
         guard let journal = unsafe journal else { return }
         if let end = unsafe journal.pointee.finish(at: nowMs) {
@@ -80,11 +80,11 @@ extension Store {
 
     // MARK: While snapshots fall behind
 
-    /// What each user may still log once the log is this far beyond twice its bound.
+    /// What each user may still log once the journal is this far beyond twice its bound.
     static var lateBytesMax: Int { 32 << 20 }
 
     public static var heldBack: StaticString {
-        "TRYAGAIN you write faster than snapshots shorten the log: try again when this one has ended"
+        "TRYAGAIN you write faster than snapshots shorten the journal: try again when this one has ended"
     }
 
     @inline(never)
@@ -92,7 +92,8 @@ extension Store {
         let user = command.principal
         guard user.rawValue >= Principal.firstNamed, user != .hiddenAdmin else { return }
         let bytes =
-            unsafe LogRecord.overheadBytesMax + command.key.bytes.count + command.value.bytes.count
+            unsafe JournalRecord.overheadBytesMax + command.key.bytes.count
+            + command.value.bytes.count
             + command.splice.inserted.count
         durability.snapshotter?.lateBytes.withLock { $0[user, default: 0] += bytes }
     }

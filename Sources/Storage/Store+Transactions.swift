@@ -3,12 +3,12 @@ public import Keyspace
 import Machine
 
 /// The transaction of the records that are being logged, and their positions.
-public struct LogMark: BitwiseCopyable {
+public struct JournalMark: BitwiseCopyable {
     /// 0: none.
     public var transaction: UInt64 = 0
     public var first: CommitPosition = 0
     public var last: CommitPosition = 0
-    /// Whether the log has reserved room for the transaction's end record.
+    /// Whether the journal has reserved room for the transaction's end record.
     var keepsRoom = false
 
     @inlinable
@@ -16,7 +16,7 @@ public struct LogMark: BitwiseCopyable {
 }
 
 /// Makes a transaction all or nothing after a crash: its records carry its id, and count only if
-/// its end record is in the log, too. See docs/reference/transactions.md.
+/// its end record is in the journal, too. See docs/reference/transactions.md.
 extension Store {
     /// The id of a new transaction, unique in this run of the node.
     public mutating func nextTransaction() -> UInt64 {
@@ -26,21 +26,21 @@ extension Store {
 
     /// All writes from here to `endAtomicWrites`, in the same turn, are one transaction.
     public mutating func beginAtomicWrites() {
-        logMark = LogMark(transaction: nextTransaction())
-        logMark.keepsRoom = reserveLog(TransactionEnd.fixedBytes)
+        journalMark = JournalMark(transaction: nextTransaction())
+        journalMark.keepsRoom = reserveJournal(TransactionEnd.fixedBytes)
     }
 
     public mutating func endAtomicWrites() {
-        let mark = logMark
-        logMark = LogMark()
-        if mark.keepsRoom { releaseLogRoom(TransactionEnd.fixedBytes) }
+        let mark = journalMark
+        journalMark = JournalMark()
+        if mark.keepsRoom { releaseJournalRoom(TransactionEnd.fixedBytes) }
         guard mark.last > 0 else { return }
-        revealedWrite = logEnd(TransactionEnd(id: mark.transaction))
+        revealedWrite = journalEnd(TransactionEnd(id: mark.transaction))
     }
 
     /// This shard has uncommitted writes of a transaction. Subscribers do not receive them before
     /// it commits.
-    public mutating func noteUncommitted(_ mark: LogMark) {
+    public mutating func noteUncommitted(_ mark: JournalMark) {
         guard mark.transaction != 0, mark.last > 0 else { return }
         guard !uncommitted.contains(where: { $0.id == mark.transaction })
         else { return }
@@ -59,12 +59,12 @@ extension Store {
         }
     }
 
-    public mutating func reserveLog(_ bytes: Int) -> Bool {
+    public mutating func reserveJournal(_ bytes: Int) -> Bool {
         guard let journal = unsafe journal else { return false }
         return unsafe journal.pointee.reserve(bytes)
     }
 
-    public mutating func releaseLogRoom(_ bytes: Int) {
+    public mutating func releaseJournalRoom(_ bytes: Int) {
         guard bytes > 0, let journal = unsafe journal else { return }
         unsafe journal.pointee.releaseReserved(bytes)
     }
@@ -72,20 +72,20 @@ extension Store {
     /// Reserves log room for a later step of a transaction: once another shard has written its
     /// part, this shard's part must not fail. The room is released when the next step comes, or
     /// with the locks.
-    public mutating func keepLogRoom(_ bytes: Int, for transaction: UInt64) -> Bool {
-        guard reserveLog(bytes) else { return false }
-        keptLogBytes[transaction, default: 0] += bytes
+    public mutating func keepJournalRoom(_ bytes: Int, for transaction: UInt64) -> Bool {
+        guard reserveJournal(bytes) else { return false }
+        keptJournalBytes[transaction, default: 0] += bytes
         return true
     }
 
-    public mutating func releaseLogRoom(for transaction: UInt64) {
-        guard !keptLogBytes.isEmpty,
-            let bytes = keptLogBytes.removeValue(forKey: transaction)
+    public mutating func releaseJournalRoom(for transaction: UInt64) {
+        guard !keptJournalBytes.isEmpty,
+            let bytes = keptJournalBytes.removeValue(forKey: transaction)
         else { return }
-        releaseLogRoom(bytes)
+        releaseJournalRoom(bytes)
     }
 
-    public mutating func logEnd(_ end: TransactionEnd) -> CommitPosition {
+    public mutating func journalEnd(_ end: TransactionEnd) -> CommitPosition {
         let position = keyspace.passPosition()
         guard let journal = unsafe journal else { return position }
         let logged = unsafe journal.pointee.append(end)

@@ -3,7 +3,7 @@ public import Keyspace
 public import Machine
 public import Synchronization
 
-/// The records of one shard, the log that makes changes durable, and the commit point: the moment
+/// The records of one shard, the journal that makes changes durable, and the commit point: the moment
 /// from which a change may be revealed.
 ///
 /// The store calls nobody. It writes each change into its outlets, and the node reads them: the
@@ -29,7 +29,7 @@ public import Synchronization
     public var keyspace: Keyspace
     /// Whether `keyspace` is a draft of strong requests for the moment. Its changes go nowhere.
     public var isDrafting = false
-    /// Whether the keyspace's metrics are up to date, and the log position of their measurement.
+    /// Whether the keyspace's metrics are up to date, and the journal position of their measurement.
     public var isMeasured = false
     var measuredPosition: CommitPosition = 0
     /// The keyspace has more upkeep to do in the next turn.
@@ -60,27 +60,27 @@ public import Synchronization
 
     public let durability: Durability
     public var commitPoint = CommitPoint()
-    /// This shard's log; nil until the files of earlier runs are read.
+    /// This shard's journal; nil until the files of earlier runs are read.
     public var journal: UnsafeMutablePointer<ShardJournal>? = nil
     /// This shard's progress through the running snapshot and the running dump.
     var snapshot = SnapshotWalk()
     var dump = DumpWalk()
     /// The transaction of the records that are being logged.
-    public var logMark = LogMark()
+    public var journalMark = JournalMark()
     /// `--fsync always`: a sync is in flight and its result has not been collected.
     public var isSyncing = false
-    /// The log has grown far beyond its bound while a snapshot runs. See `isHeldBack`.
+    /// The journal has grown far beyond its bound while a snapshot runs. See `isHeldBack`.
     public var isJournalBehind = false
 
-    /// The log position of the last write that the pending Redis replies reveal; 0: none.
+    /// The journal position of the last write that the pending Redis replies reveal; 0: none.
     public var revealedWrite: CommitPosition = 0
     /// How many transactions this shard has begun.
     var begunCount: UInt64 = 0
-    /// Transactions that have written on this shard and still hold their locks, each with the log
+    /// Transactions that have written on this shard and still hold their locks, each with the journal
     /// position of its first record. In log order.
     public var uncommitted: [(id: UInt64, position: CommitPosition)] = []
-    /// Space reserved in this shard's log for later steps of a transaction, by transaction id.
-    var keptLogBytes: [UInt64: Int] = [:]
+    /// Space reserved in this shard's journal for later steps of a transaction, by transaction id.
+    var keptJournalBytes: [UInt64: Int] = [:]
 
     public var feed: ChangeFeed
     public var outbox: ClusterOutbox

@@ -2,7 +2,7 @@ public import Keyspace
 
 /// The limits of a store, from the options. Each shard has a copy.
 public struct StoreLimits {
-    /// The most work in a user's transaction. At 256 bytes a microsecond, this bounds its log too.
+    /// The most work in a user's transaction. At 256 bytes a microsecond, this bounds its journal too.
     public static var effortUsMax: Int { 500_000 }
 
     public var valueBytesMax = 8 << 20

@@ -93,7 +93,7 @@ import Testing
         let disk = SimulatedDisk(seed: 1)
         let scribe = try Scribe(
             disk,
-            sizes: LogWriter.Sizes(firstBytes: 16384, bytesMax: 16384, growthBytes: 4096))
+            sizes: JournalWriter.Sizes(firstBytes: 16384, bytesMax: 16384, growthBytes: 4096))
         let samples = (0..<60).map { Sample($0, bytes: 40 + $0 * 3) }
         for sample in samples { try scribe.write([sample]) }
         let path = disk.paths.first { $0.hasSuffix(".log") }!

@@ -234,7 +234,7 @@ import Testing
     @Test func `costs some 70 bytes beyond key and value alone, and some 45 in a full turn`() throws
     {
         let disk = SimulatedDisk(seed: 5)
-        let scribe = try Scribe(disk, sizes: LogWriter.Sizes())
+        let scribe = try Scribe(disk, sizes: JournalWriter.Sizes())
         let before = scribe.logs[0].writer.bytesWritten
         for number in 0..<100 { try scribe.write([Sample(number, bytes: 346)]) }
         let bytes = Int(scribe.logs[0].writer.bytesWritten - before)

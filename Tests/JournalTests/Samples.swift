@@ -10,7 +10,7 @@ func epoch(_ number: UInt64 = 1, shards: Int = 1, salt: UInt64 = 99) -> Epoch {
 
 /// A record with memory of its own, as tests compare them.
 struct Sample: Hashable, Sendable, CustomStringConvertible {
-    var kind = LogRecord.Kind.updated
+    var kind = JournalRecord.Kind.updated
     var valueKind = ValueKind.json
     var key = "key"
     var value = "{\"a\":1}"
@@ -40,13 +40,13 @@ struct Sample: Hashable, Sendable, CustomStringConvertible {
         }
     }
 
-    func withRecord<Answer>(_ body: (borrowing LogRecord) -> Answer) -> Answer {
+    func withRecord<Answer>(_ body: (borrowing JournalRecord) -> Answer) -> Answer {
         let slot = slot
         return Array(table.utf8).withUnsafeBytes { table in
             Array(contentType.utf8).withUnsafeBytes { contentType in
                 Array(key.utf8).withUnsafeBytes { key in
                     Array(value.utf8).withUnsafeBytes { value in
-                        var record = LogRecord()
+                        var record = JournalRecord()
                         record.kind = kind
                         record.valueKind = valueKind
                         record.slot = slot
@@ -86,7 +86,7 @@ struct Sample: Hashable, Sendable, CustomStringConvertible {
         version = UInt64(number + 1)
     }
 
-    init(_ record: borrowing LogRecord) {
+    init(_ record: borrowing JournalRecord) {
         kind = record.kind
         valueKind = record.valueKind
         key = String(decoding: record.key, as: UTF8.self)
@@ -115,15 +115,15 @@ final class Scribe {
     let disk: SimulatedDisk
     let epoch: Epoch
     var logs: [Log] = []
-    static let sizes = LogWriter.Sizes(firstBytes: 4096, bytesMax: 16384, growthBytes: 4096)
+    static let sizes = JournalWriter.Sizes(firstBytes: 4096, bytesMax: 16384, growthBytes: 4096)
 
     final class Log {
-        var writer: LogWriter
-        init(_ writer: consuming LogWriter) { self.writer = writer }
+        var writer: JournalWriter
+        init(_ writer: consuming JournalWriter) { self.writer = writer }
     }
 
     /// Recovers what is there, and begins the next epoch.
-    init(_ disk: SimulatedDisk, shards: Int = 1, sizes: LogWriter.Sizes = Scribe.sizes) throws {
+    init(_ disk: SimulatedDisk, shards: Int = 1, sizes: JournalWriter.Sizes = Scribe.sizes) throws {
         self.disk = disk
         let recovery = try Recovery.open(disk)
         let verdicts = try recovery.examine(disk)
@@ -131,8 +131,8 @@ final class Scribe {
         epoch = Journal.Epoch(
             node: node, number: recovery.nextEpoch, salt: recovery.nextEpoch &* 77, shards: shards)
         for shard in 0..<shards {
-            let wish = LogWriter.firstSegment(epoch, shard: shard, sizes: sizes)
-            logs.append(Log(LogWriter(try wish.make(disk), sizes: sizes)))
+            let wish = JournalWriter.firstSegment(epoch, shard: shard, sizes: sizes)
+            logs.append(Log(JournalWriter(try wish.make(disk), sizes: sizes)))
         }
         let manifest = recovery.manifest(verdicts, beginning: epoch)
         try manifest.write(disk)

@@ -32,7 +32,7 @@ import Testing
         let found = try check(home.data)
         #expect(found.exit == .code(0))
         #expect(found.output.contains("0 records in the snapshot, "))
-        #expect(found.output.contains(" changes in the logs since\n"))
+        #expect(found.output.contains(" changes in the journal since\n"))
         #expect(found.output.hasSuffix("sound: a node starts in \(home.data)\n"))
         // Nothing was changed: a start finds what it would have found.
         let again = try NodeShape(io: .epoll, shards: 1).start(directory: home.data)

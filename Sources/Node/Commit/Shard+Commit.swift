@@ -10,7 +10,7 @@ import Wire
 
 /// The commit point: the moment from which the changes of a turn may be revealed.
 extension Shard {
-    /// The commit point of a turn: writes the log, and releases the replies that waited for the
+    /// The commit point of a turn: writes the journal, and releases the replies that waited for the
     /// disk. No reply that reveals a write leaves before this.
     mutating func commit() {
         guard let journal = unsafe store.journal else { return }
@@ -26,7 +26,7 @@ extension Shard {
             store.isSyncing = isAwaited
             transport.driver.sendInSlices(isAwaited)
         }
-        store.noteLogGrowth()
+        store.noteJournalGrowth()
         noteTrouble()
         store.relieveDisk()
         guard store.commitPoint.heldCount > 0 else { return }
@@ -37,7 +37,7 @@ extension Shard {
         if store.keyspace.position != committed { commit() }
     }
 
-    /// The log's file did not take the turn's writes, so no reply may confirm them. If the client
+    /// The journal's file did not take the turn's writes, so no reply may confirm them. If the client
     /// is connected to this shard, its connection is closed, which correctly leaves open whether
     /// the write was made. On other shards the reply becomes an error.
     private mutating func withholdTurn() {
@@ -106,7 +106,7 @@ extension Shard {
     private mutating func noteTrouble() {
         guard let journal = unsafe store.journal else { return }
         let trouble = unsafe journal.pointee.trouble
-        unsafe metrics.counters.logBytes = journal.pointee.writer.bytesWritten
+        unsafe metrics.counters.journalBytes = journal.pointee.writer.bytesWritten
         unsafe metrics.counters.syncs = journal.pointee.syncs
         unsafe metrics.counters.syncNs = journal.pointee.syncNs
         guard (trouble?.rawValue ?? 0) != metrics.counters.diskTrouble else { return }
@@ -119,7 +119,7 @@ extension Shard {
                 ("hint", "free space: writes are refused until there is some"))
         case .stuck:
             log.error(
-                "log stuck", ("shard", number), ("error", diskError),
+                "journal stuck", ("shard", number), ("error", diskError),
                 ("hint", "it can't be made longer: writes are refused until it can"))
         case .failed:
             log.error(

@@ -171,7 +171,7 @@ extension Store {
     }
 
     /// The reply to a write for which the log has no room.
-    var logRefusal: Outcome {
+    var journalRefusal: Outcome {
         mutating get {
             guard let journal = unsafe journal else {
                 return .error(.serviceUnavailable, "The node is still loading")

@@ -139,13 +139,13 @@ extension Shard {
         defer { peers.exchange.mergingBytes.subtract(bytes, ordering: .relaxed) }
         while peers.merged < entries.count {
             let value = entries[peers.merged].value
-            guard store.hasLogRoom(changes: 2, valueBytes: value.count) else {
+            guard store.hasJournalRoom(changes: 2, valueBytes: value.count) else {
                 peers.retryMs = turn.nowMs + 100
                 return false
             }
             let isDone = unsafe value.withUnsafeBytes { bytes in
                 // Skip an unknown record. A member with a newer release may send one.
-                guard let record = unsafe LogRecord(travelled: bytes) else { return true }
+                guard let record = unsafe JournalRecord(travelled: bytes) else { return true }
                 guard !hasLocks || lock(record) else { return false }
                 merge(record)
                 if let lock = peers.mergeLock.take() { releaseLocks(lock) }
@@ -166,7 +166,7 @@ extension Shard {
 
     /// Locks the key of another node's record, because transactions and long commands need their
     /// keys unchanged. False: the record is still waiting for the lock.
-    private mutating func lock(_ record: borrowing LogRecord) -> Bool {
+    private mutating func lock(_ record: borrowing JournalRecord) -> Bool {
         if let lock = peers.mergeLock {
             return transactions.locks.held.contains { $0.transaction == lock }
         }
@@ -181,7 +181,7 @@ extension Shard {
     }
 
     /// Merges a change made on another node.
-    private mutating func merge(_ record: borrowing LogRecord) {
+    private mutating func merge(_ record: borrowing JournalRecord) {
         guard let table = unsafe self.store.table(record.space, record.table),
             let owner = unsafe store.owners.number(
                 adding: Identifier(high: record.owner.high, low: record.owner.low),
@@ -253,7 +253,7 @@ extension Shard {
     }
 
     /// Applies a record of an internal table as soon as it arrives.
-    private mutating func takeEffect(_ record: borrowing LogRecord, in table: TableNumber) {
+    private mutating func takeEffect(_ record: borrowing JournalRecord, in table: TableNumber) {
         if table == ReservedTable.apiKeys, let id = unsafe Identifier(record.key.bytes) {
             if record.kind == .updated {
                 if let key = unsafe StoredKey(encoded: Array(record.value)) {

@@ -9,7 +9,7 @@ import Wire
 
 /// Requests that query other members: those with `X-Needletail-Token`, and subscriber counts.
 extension Shard {
-    /// Inquiries outlive disconnected clients, so the connection limit does not bound them.
+    /// Queries outlive disconnected clients, so the connection limit does not bound them.
     private static var queriesMax: Int { 4096 }
 
     /// Calls `step` with the result. nil: there was none in time, or too many clients wait.

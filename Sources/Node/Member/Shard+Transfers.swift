@@ -115,7 +115,7 @@ extension Shard {
     /// Whether this shard lacks a version of one of its keys, and has no newer one.
     mutating func lacks(_ version: Entry) -> Bool {
         unsafe version.value.withUnsafeBytes { bytes in
-            guard let record = unsafe LogRecord(travelled: bytes),
+            guard let record = unsafe JournalRecord(travelled: bytes),
                 let table = unsafe self.store.table(record.space, record.table)
             else { return true }
             guard unsafe store.shard(of: record.key, in: table) == number else { return false }

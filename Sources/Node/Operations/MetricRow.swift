@@ -79,15 +79,15 @@ struct MetricRow: Sendable {
                 "needletail_shard_long_steps", .counter,
                 "Steps of commands that take too long for one turn."
             ) { $0.longSteps },
-            MetricRow("needletail_log_written_bytes", .counter, "Bytes written to the log.") {
-                $0.logBytes
+            MetricRow("needletail_log_written_bytes", .counter, "Bytes written to the journal.") {
+                $0.journalBytes
             },
-            MetricRow("needletail_log_syncs", .counter, "Syncs of the log that ended.") {
+            MetricRow("needletail_log_syncs", .counter, "Syncs of the journal that ended.") {
                 $0.syncs
             },
             MetricRow(
                 "needletail_log_trouble", .gauge,
-                "Why writes are refused: 0 not at all, 1 disk full, 2 log stuck, 3 disk failed."
+                "Why writes are refused: 0 not at all, 1 disk full, 2 journal stuck, 3 disk failed."
             ) { $0.diskTrouble },
             MetricRow("needletail_keys", .gauge, "Live records.", isPerShard: false) { $0.keys },
             MetricRow("needletail_shard_keys", .gauge, "Live records of a shard.") { $0.keys },

@@ -50,7 +50,7 @@ struct MetricsText {
             UInt64(clamping: snapshot.connectionsMax))
         gauge(
             "needletail_log_uncovered_bytes", "Log that the last snapshot does not cover.",
-            snapshot.logBytes)
+            snapshot.journalBytes)
         gauge(
             "needletail_snapshot_bytes", "Size of the last snapshot.",
             UInt64(clamping: snapshot.snapshots.bytes))

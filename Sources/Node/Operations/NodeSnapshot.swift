@@ -16,7 +16,7 @@ struct NodeSnapshot {
     var clientBytesMax: Int
     var connectionsMax: Int
     /// Bytes of log that no snapshot covers.
-    var logBytes: UInt64
+    var journalBytes: UInt64
     /// The memory limit of all shards together, from `--max-memory`.
     var memoryBytesMax: Int
     var snapshots: Snapshotter.Metrics

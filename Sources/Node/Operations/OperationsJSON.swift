@@ -11,7 +11,7 @@ struct OperationsJSON {
     var metrics: String {
         let sum = snapshot.sum
         var text = "{\"node_id\":\(quoted(facts.nodeID)),\"key_count\":\(sum(\.keys))"
-        text += ",\"wal_size\":\(snapshot.logBytes),\"timestamp\":\(snapshot.nowMs)"
+        text += ",\"wal_size\":\(snapshot.journalBytes),\"timestamp\":\(snapshot.nowMs)"
         text += ",\"version\":\(quoted(facts.version)),\"io_driver\":\(quoted(facts.driver))"
         text += ",\"uptime_seconds\":\(max(0, snapshot.nowMs - facts.startedMs) / 1000)"
         text += ",\"tables\":\(snapshot.tables),\"keyspace_bytes\":\(sum(\.keyspaceBytes))"
@@ -44,7 +44,7 @@ struct OperationsJSON {
         text += ",\"block_pool\":{"
         text += "\"used_bytes\":\(sum(\.blocksInUse) &* UInt64(snapshot.blockBytes))"
         text += ",\"limit_bytes\":\(snapshot.blockPoolBytes * snapshot.shards.count)}"
-        text += ",\"log\":{\"written_bytes\":\(sum(\.logBytes)),\"syncs\":\(sum(\.syncs))"
+        text += ",\"log\":{\"written_bytes\":\(sum(\.journalBytes)),\"syncs\":\(sum(\.syncs))"
         text += ",\"trouble\":\(snapshot.diskTrouble.map { quoted("\($0)") } ?? "null")}"
         text += ",\"snapshots\":{\"taken\":\(snapshot.snapshots.taken)"
         text += ",\"failed\":\(snapshot.snapshots.failed),\"bytes\":\(snapshot.snapshots.bytes)"

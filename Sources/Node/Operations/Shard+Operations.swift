@@ -93,7 +93,7 @@ extension Shard {
             clientBytes: clientMemory.heldBytes,
             clientBytesMax: clientMemory.bytesMax,
             connectionsMax: settings.connectionsMax,
-            logBytes: store.durability.signals.pointee.logBytes.load(ordering: .relaxed),
+            journalBytes: store.durability.signals.pointee.journalBytes.load(ordering: .relaxed),
             memoryBytesMax: store.limits.memoryBytesMax,
             snapshots: store.durability.snapshotter?.metrics ?? Snapshotter.Metrics(),
             turns: turns, requests: requests, slices: slices,

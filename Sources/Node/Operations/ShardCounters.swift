@@ -63,7 +63,7 @@ struct ShardCounters: BitwiseCopyable {
     var blocksInUse: UInt64 = 0
 
     /// Bytes that this run has written to the log, and syncs of the log.
-    var logBytes: UInt64 = 0
+    var journalBytes: UInt64 = 0
     var syncs: UInt64 = 0
     var syncNs: UInt64 = 0
     /// Why writes are refused: a `DiskTrouble`, or 0.

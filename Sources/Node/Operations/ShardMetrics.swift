@@ -1,7 +1,7 @@
 import Synchronization
 import Wire
 
-/// A shard's tally for the other shards to read. One thread stores the words, and any thread may
+/// A shard's counters, for the other shards to read. One thread stores the words, and any thread may
 /// load them.
 ///
 /// Words are loaded and stored one by one, with relaxed ordering. So a reader gets recent numbers,
@@ -13,7 +13,7 @@ import Wire
     /// same pair.
     private static let alignment = 128
 
-    /// In this order: the tally; histograms of the durations of turns, requests, snapshot slices
+    /// In this order: the counters; histograms of the durations of turns, requests, snapshot slices
     /// and event deliveries; a counter for each row of the RESP command table.
     private let words: UnsafeMutablePointer<Atomic<UInt64>>
     private static var turnsAt: Int { ShardCounters.words }

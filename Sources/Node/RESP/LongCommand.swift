@@ -283,8 +283,8 @@ extension Shard {
         let revealedBefore = store.revealedWrite
         store.revealedWrite = 0
         store.commandClient = head.context.client
-        let mark = store.logMark
-        store.logMark = LogMark(
+        let mark = store.journalMark
+        store.journalMark = JournalMark(
             transaction: unsafe long.pointee.isWriting
                 ? long.pointee.hold : head.context.transaction)
         unsafe long.pointee.out.version = head.context.version
@@ -334,8 +334,8 @@ extension Shard {
         }
         unsafe long.pointee.out.countMax = 0
         if unsafe long.pointee.out.isFull { isDone = true }
-        store.noteUncommitted(store.logMark)
-        unsafe long.pointee.last = max(long.pointee.last, store.logMark.last)
+        store.noteUncommitted(store.journalMark)
+        unsafe long.pointee.last = max(long.pointee.last, store.journalMark.last)
         if isDone {
             if !isCounted { countCommand(head.facts) }
             let last = unsafe long.pointee.last
@@ -354,7 +354,7 @@ extension Shard {
                     to: long.pointee.asker, ticket: head.ticket)
             }
         }
-        store.logMark = mark
+        store.journalMark = mark
         store.commandClient = Store.noCommand
         announceChanges()
         store.revealedWrite = revealedBefore

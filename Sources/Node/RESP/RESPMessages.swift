@@ -164,11 +164,11 @@ extension Shard {
         let revealedBefore = store.revealedWrite
         store.revealedWrite = 0
         unsafe resp.pointee.out.version = head.context.version
-        let mark = store.logMark
-        store.logMark = LogMark(transaction: head.context.transaction)
+        let mark = store.journalMark
+        store.journalMark = JournalMark(transaction: head.context.transaction)
         // An earlier step has reserved log space for this one. Release it, so that this step can
         // use it.
-        if head.context.isHolding { store.releaseLogRoom(for: head.context.transaction) }
+        if head.context.isHolding { store.releaseJournalRoom(for: head.context.transaction) }
         scratch.mayWait =
             head.facts.flags.contains(.blocking) && !head.context.isHolding && head.ticket != 0
         unsafe execute(head.facts, words, head.context, into: &resp.pointee.out)
@@ -176,13 +176,13 @@ extension Shard {
         if let wait = scratch.waits {
             scratch.waits = nil
             beginWaiting(head, words, wait, from: shard)
-            store.logMark = mark
+            store.journalMark = mark
             store.revealedWrite = revealedBefore
             return freeWords(head)
         }
-        let last = store.logMark.last
-        store.noteUncommitted(store.logMark)
-        store.logMark = mark
+        let last = store.journalMark.last
+        store.noteUncommitted(store.journalMark)
+        store.journalMark = mark
         let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
         if head.ticket != 0 {
             unsafe postReply(

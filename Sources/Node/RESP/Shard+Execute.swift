@@ -126,7 +126,7 @@ extension Shard {
     ) -> Bool {
         turn.isClockDue = true
         guard context.asker.isOrdinaryUser else { return false }
-        if !context.isHolding, facts.mayLogMuch, store.isHeldBack(context.asker) {
+        if !context.isHolding, facts.mayJournalMuch, store.isHeldBack(context.asker) {
             out.error(Store.heldBack)
             return true
         }

@@ -71,7 +71,7 @@ public enum DirectoryCheck {
         for file in report.leftovers { print("\(file): nothing refers to it; a start removes it") }
         guard report.node != nil else { return }
         print(
-            "\(report.snapshotRecords) records in the snapshot, \(report.changes) changes in the logs "
+            "\(report.snapshotRecords) records in the snapshot, \(report.changes) changes in the journal "
                 + "since")
     }
 

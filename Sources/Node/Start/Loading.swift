@@ -11,7 +11,7 @@ import Options
 /// What a shard gets after the files of earlier runs were read: its records and its log.
 @safe struct LoadedShard: ~Copyable {
     var keyspace: Keyspace
-    var writer: LogWriter
+    var writer: JournalWriter
     /// All accounts of the node. Only shard 0 gets them.
     var accounts: [Account]
 
@@ -110,14 +110,14 @@ struct Loading {
             unsafe writers[number].deallocate()
             unsafe loaded.append(place)
         }
-        let logBytes = verdicts.joined().reduce(0) { $0 + $1.bytesRead }
+        let journalBytes = verdicts.joined().reduce(0) { $0 + $1.bytesRead }
         if !recovery.isEmpty {
             log.info(
-                "loaded", ("records", records), ("log_bytes", logBytes),
+                "loaded", ("records", records), ("log_bytes", journalBytes),
                 ("ms", Clock.monotonicMs() - startMs))
         }
         return unsafe Loaded(
-            shards: loaded, manifest: manifest, epoch: epoch, logBytes: UInt64(logBytes),
+            shards: loaded, manifest: manifest, epoch: epoch, journalBytes: UInt64(journalBytes),
             snapshotBytes: UInt64(recovery.snapshot?.bytes ?? 0), keyEvents: keyEvents,
             libraries: libraries, rules: rules)
     }
@@ -128,7 +128,7 @@ struct Loading {
         let manifest: Manifest
         let epoch: Epoch
         /// Bytes in logs that no snapshot covers.
-        let logBytes: UInt64
+        let journalBytes: UInt64
         let snapshotBytes: UInt64
         /// The `notify-keyspace-events` value that CONFIG SET chose in an earlier run.
         let keyEvents: KeyEventClasses?
@@ -157,9 +157,9 @@ struct Loading {
     // MARK: Reading
 
     /// Reads each log to its end. All are read in parallel, because the latest ones may be long.
-    private func examine(_ recovery: Recovery) throws(LoadFailure) -> [[LogSource.Verdict]] {
+    private func examine(_ recovery: Recovery) throws(LoadFailure) -> [[JournalSource.Verdict]] {
         let logs = recovery.epochs.flatMap(\.self)
-        let results = Results<LogSource.Verdict>(count: logs.count)
+        let results = Results<JournalSource.Verdict>(count: logs.count)
         try onThreads(logs.count, "examine") { number in
             do throws(JournalFailure) {
                 results.set(number, try logs[number].examine(disk))
@@ -176,7 +176,7 @@ struct Loading {
     }
 
     private func read(
-        _ recovery: Recovery, _ verdicts: [[LogSource.Verdict]]
+        _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]]
     ) throws(LoadFailure) -> [ShardLoader.Place] {
         var loaders: [ShardLoader.Place] = unsafe []
         for number in 0..<shardCount {
@@ -261,8 +261,8 @@ struct Loading {
 
     /// Creates the first segment of each shard's log, and writes the manifest that names them.
     private func beginRun(
-        _ recovery: Recovery, _ verdicts: [[LogSource.Verdict]]
-    ) throws(LoadFailure) -> ([UnsafeMutablePointer<LogWriter>], Manifest, Epoch) {
+        _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]]
+    ) throws(LoadFailure) -> ([UnsafeMutablePointer<JournalWriter>], Manifest, Epoch) {
         let node =
             recovery.node ?? NodeID(high: Randomness.word(), low: Randomness.word())
         let epoch = Epoch(
@@ -270,12 +270,12 @@ struct Loading {
         do throws(DiskFailure) {
             try disk.makeDirectory(FileNames.logs)
             try disk.syncDirectory("")
-            var writers: [UnsafeMutablePointer<LogWriter>] = unsafe []
+            var writers: [UnsafeMutablePointer<JournalWriter>] = unsafe []
             for number in 0..<shardCount {
-                let missing = LogWriter.firstSegment(epoch, shard: number)
+                let missing = JournalWriter.firstSegment(epoch, shard: number)
                 let first = try missing.make(disk, zeroed: policy.zeroesSegments)
-                let place = UnsafeMutablePointer<LogWriter>.allocate(capacity: 1)
-                unsafe place.initialize(to: LogWriter(first))
+                let place = UnsafeMutablePointer<JournalWriter>.allocate(capacity: 1)
+                unsafe place.initialize(to: JournalWriter(first))
                 unsafe writers.append(place)
             }
             let manifest = recovery.manifest(verdicts, beginning: epoch)
@@ -338,7 +338,7 @@ struct Loading {
         hasEvicted && !(evicts && strongTables().isEmpty)
     }
 
-    mutating func take(_ record: borrowing LogRecord, at nowMs: Int64) {
+    mutating func take(_ record: borrowing JournalRecord, at nowMs: Int64) {
         guard failure == nil, let key = key(of: record) else { return }
         let applied = replay.take(
             record, key, owner: RecordOwner(rawValue: lastNumber),
@@ -352,26 +352,26 @@ struct Loading {
         case .changed:
             let name = unsafe String(decoding: record.key, as: UTF8.self)
             failure = LoadFailure(
-                "the log has a change of '\(name)' that does not fit its value; run needletail check on "
+                "the journal has a change of '\(name)' that does not fit its value; run needletail check on "
                     + "the directory, and keep a copy of it")
         }
     }
 
-    mutating func passOver(_ record: borrowing LogRecord, at nowMs: Int64) {
+    mutating func passOver(_ record: borrowing JournalRecord, at nowMs: Int64) {
         guard failure == nil, let key = key(of: record) else { return }
         replay.passOver(
             record, key, owner: RecordOwner(rawValue: lastNumber),
             contentType: contentType(of: record), at: nowMs)
     }
 
-    private func contentType(of record: borrowing LogRecord) -> UInt16 {
+    private func contentType(of record: borrowing JournalRecord) -> UInt16 {
         guard unsafe record.contentType.count > 0 else { return ContentTypes.unknown }
         return unsafe contentTypes.number(of: record.contentType) ?? ContentTypes.unknown
     }
 
     /// Finds the numbers that this run gives to the record's table and owner. Returns the key with
     /// its table, and leaves the owner in `lastNumber`.
-    private mutating func key(of record: borrowing LogRecord) -> Key? {
+    private mutating func key(of record: borrowing JournalRecord) -> Key? {
         if unsafe !isNamed(lastTable, record.space, record.table) {
             guard let table = unsafe table(record.space, record.table) else {
                 failure = LoadFailure("the files name more tables than a node can have")

@@ -218,7 +218,7 @@ public enum Node {
                 unsafe state.pointee.loaded[shard] = loaded.shards[shard]
             }
             try durability.handOver(
-                loaded.manifest, epoch: loaded.epoch, logBytes: loaded.logBytes,
+                loaded.manifest, epoch: loaded.epoch, journalBytes: loaded.journalBytes,
                 snapshotBytes: loaded.snapshotBytes, startedS: facts.startedMs / 1000,
                 wakers: wakers, log)
         } catch {

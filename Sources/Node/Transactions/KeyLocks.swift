@@ -275,7 +275,7 @@ extension Shard {
 
     mutating func releaseLocks(_ transaction: UInt64) {
         transactions.locks.release(transaction)
-        store.releaseLogRoom(for: transaction)
+        store.releaseJournalRoom(for: transaction)
         store.uncommitted.removeAll { $0.id == transaction }
         transactions.unlockedKeys[transaction] = nil
         continueUnlocked()

@@ -1,6 +1,6 @@
 import Keyspace
 
-/// What the locks, the log and the snapshots of one shard know about unfinished transactions.
+/// What the locks, the journal and the snapshots of one shard know about unfinished transactions.
 @safe struct OpenTransactions: ~Copyable {
     var locks = KeyLocks()
     /// The current message has already waited for its locks, so it skips the lock check.
@@ -20,7 +20,7 @@ import Keyspace
     /// once the last has ended on every shard, no writer at all.
     var blocksLongWriters = false
     var blocksAllWriters = false
-    /// Transactions that are complete, in the order of their end records in the log. The client
+    /// Transactions that are complete, in the order of their end records in the journal. The client
     /// gets the reply once the end record is durable.
     var decided: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
 }

@@ -26,7 +26,7 @@ import Wire
     var asker = Asker.nobody
     /// Whether any of its commands may write.
     let writes: Bool
-    /// The position of the transaction's last record in the log of each participant.
+    /// The position of the transaction's last record in the journal of each participant.
     var lasts: [TransactionEnd.Participant] = []
     /// Space reserved in the coordinator's log for the end record.
     var reservedBytes = 0

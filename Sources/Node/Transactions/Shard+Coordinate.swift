@@ -75,14 +75,14 @@ extension Shard {
         var reservedBytes = 0
         if queue.writes {
             reservedBytes = unsafe TransactionEnd.bytes(others: state.pointee.shardCount - 1)
-            guard store.reserveLog(reservedBytes) else {
+            guard store.reserveJournal(reservedBytes) else {
                 unsafe refuseUnlogged(kind, into: &resp.pointee.out)
                 return true
             }
         }
         flushReplies(line)
         guard line.state == .open else {
-            store.releaseLogRoom(reservedBytes)
+            store.releaseJournalRoom(reservedBytes)
             return true
         }
         let ticket = awaitAnswer(line, [])
@@ -114,10 +114,10 @@ extension Shard {
         unsafe findClaims(place)
     }
 
-    /// Retries a blocked command. False: the log has no room for the transaction's end record.
+    /// Retries a blocked command. False: the journal has no room for the transaction's end record.
     mutating func begin(again parked: ParkedCommand, _ ticket: UInt64) -> Bool {
         let reservedBytes = unsafe TransactionEnd.bytes(others: state.pointee.shardCount - 1)
-        guard store.reserveLog(reservedBytes) else { return false }
+        guard store.reserveJournal(reservedBytes) else { return false }
         let place = UnsafeMutablePointer<RESPTransaction>.allocate(capacity: 1)
         unsafe place.initialize(
             to: RESPTransaction(
@@ -478,7 +478,8 @@ extension Shard {
         guard unsafe transaction.pointee.kind == .exec && transaction.pointee.step == 0,
             unsafe transaction.pointee.batches == nil, unsafe !transaction.pointee.claims.isEmpty
         else { return nil }
-        if facts.mayLogMuch, unsafe store.isHeldBack(transaction.pointee.asker, isMidway: true) {
+        if facts.mayJournalMuch, unsafe store.isHeldBack(transaction.pointee.asker, isMidway: true)
+        {
             return Store.heldBack
         }
         guard facts.flags.contains(.readonly),
@@ -666,7 +667,7 @@ extension Shard {
     mutating func end(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ reply: [UInt8]?
     ) {
-        store.releaseLogRoom(unsafe transaction.pointee.reservedBytes)
+        store.releaseJournalRoom(unsafe transaction.pointee.reservedBytes)
         unsafe endWriter(transaction)
         if unsafe transaction.pointee.holdsHome { releaseHome() }
         let waitsOn = unsafe transaction.pointee.waitsOn

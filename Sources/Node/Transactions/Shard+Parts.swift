@@ -22,7 +22,7 @@ extension Shard {
         case .split:
             if step == 0 {
                 // Nothing is written or deleted unless all writes are permitted and have space in
-                // the logs.
+                // the journals.
                 let checks = context.step != .allow && facts.flags.contains(.write)
                 unsafe splitByShard(transaction, facts, context, words)
                 var stepContext = context

@@ -220,7 +220,7 @@ extension Shard {
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ weighing: Weighing
     ) -> StaticString? {
         if unsafe store.isHeldBack(transaction.pointee.asker),
-            unsafe transaction.pointee.queue.entries.contains(where: { $0.facts.mayLogMuch })
+            unsafe transaction.pointee.queue.entries.contains(where: { $0.facts.mayJournalMuch })
         {
             return Store.heldBack
         }

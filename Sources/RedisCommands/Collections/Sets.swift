@@ -68,7 +68,7 @@ extension Call {
         guard unsafe mayOverwrite(words[1]), unsafe mayOverwrite(words[2]) else {
             return out.error(RedisError.noPermission)
         }
-        guard store.hasLogRoom(changes: 2, valueBytes: unsafe words[3].count * 2) else {
+        guard store.hasJournalRoom(changes: 2, valueBytes: unsafe words[3].count * 2) else {
             return refuse(.unwritable)
         }
         let isThere = unsafe target.contains(words[3])

@@ -6,13 +6,13 @@ import Machine
 @safe struct DiskJob: WorkerJob {
     enum Work {
         case sync(Sync)
-        case segment(LogWriter.SegmentWish, zeroed: Bool)
+        case segment(JournalWriter.SegmentWish, zeroed: Bool)
         /// Cuts a full and synced segment to its length and closes it.
-        case trim(LogWriter.Trim)
+        case trim(JournalWriter.Trim)
     }
 
     struct Sync {
-        let sync: LogWriter.Sync
+        let sync: JournalWriter.Sync
         let files: [DiskFile]
         /// The latest stamp when the sync began. After the sync, all records up to it are durable.
         let stamp: Stamp
@@ -22,7 +22,7 @@ import Machine
     let disk: FileDisk
     let work: Work
     /// The segment that the worker has made.
-    var segment: LogWriter.ReadySegment?
+    var segment: JournalWriter.ReadySegment?
     var failure: DiskFailure?
     /// How long the work took.
     var ns: UInt64 = 0

@@ -7,7 +7,7 @@ import Synchronization
 @safe public struct Durability: @unchecked Sendable {
     public let disk: FileDisk
     public let policy: FsyncPolicy
-    /// A snapshot is due when the log has grown by this many bytes, and at this interval if the log
+    /// A snapshot is due when the journal has grown by this many bytes, and at this interval if the journal
     /// has grown at all.
     let snapshotAfterBytes: UInt64
     let snapshotEveryMs: UInt64
@@ -92,10 +92,10 @@ import Synchronization
 
     /// Tells all shards that the files of earlier runs are read.
     public func handOver(
-        _ manifest: Manifest, epoch: Epoch, logBytes: UInt64, snapshotBytes: UInt64,
+        _ manifest: Manifest, epoch: Epoch, journalBytes: UInt64, snapshotBytes: UInt64,
         startedS: Int64, wakers: [Waker], _ log: Logger
     ) throws(LoadFailure) {
-        unsafe signals.pointee.logBytes.store(logBytes, ordering: .relaxed)
+        unsafe signals.pointee.journalBytes.store(journalBytes, ordering: .relaxed)
         unsafe signals.pointee.bytes.store(snapshotBytes, ordering: .relaxed)
         let worker: WorkerPool
         do throws(SystemError) {
@@ -132,7 +132,7 @@ import Synchronization
     /// nil until everything is loaded.
     public var dumper: Dumper? { isLoaded ? unsafe handover.pointee.dumper : nil }
 
-    /// How much the log must grow before a snapshot is due. This is the largest of three sizes: the
+    /// How much the journal must grow before a snapshot is due. This is the largest of three sizes: the
     /// configured one, twice the size of the last snapshot, and the memory of the records, because
     /// a snapshot has to read and pack all of them. So a node with many writes does not spend its
     /// time on snapshots.

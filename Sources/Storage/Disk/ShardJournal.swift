@@ -4,13 +4,13 @@ public import Keyspace
 import Machine
 public import Options
 
-/// One shard's log and its file work: writes at the end of each turn, syncs as `--fsync` demands,
+/// One shard's journal and its file work: writes at the end of each turn, syncs as `--fsync` demands,
 /// new segments before they are needed, and retries when the disk refuses.
 ///
 /// The shard itself writes: a buffered write into allocated space takes microseconds. Workers do
 /// everything that waits for the disk, and wake the shard when they have finished.
 @safe public struct ShardJournal: ~Copyable {
-    public private(set) var writer: LogWriter
+    public private(set) var writer: JournalWriter
     private let disk: FileDisk
     @usableFromInline let policy: FsyncPolicy
     private let workers: WorkerPool
@@ -31,7 +31,7 @@ public import Options
     /// Log space that is reserved for the end records of transactions in progress.
     private var reservedBytes = 0
 
-    /// `wantSync` asked for a sync of the log up to this position, and of all segments before this
+    /// `wantSync` asked for a sync of the journal up to this position, and of all segments before this
     /// one.
     private var wantedSync: CommitPosition = 0
     private var wantedSegment: UInt32 = 0
@@ -40,7 +40,7 @@ public import Options
     private static let retryEveryMs: UInt64 = 1_000
 
     init(
-        _ writer: consuming LogWriter, disk: FileDisk, policy: FsyncPolicy, workers: WorkerPool,
+        _ writer: consuming JournalWriter, disk: FileDisk, policy: FsyncPolicy, workers: WorkerPool,
         waker: Waker
     ) {
         self.writer = writer
@@ -56,7 +56,7 @@ public import Options
 
     // MARK: Room
 
-    /// Whether the log has room for `bytes` more. Checked before a write is carried out, so that a
+    /// Whether the journal has room for `bytes` more. Checked before a write is carried out, so that a
     /// full disk refuses the write instead of losing it.
     @inline(__always)
     mutating func hasRoom(_ bytes: Int) -> Bool {
@@ -84,7 +84,7 @@ public import Options
         return writer.room(for: bytes) == .ready
     }
 
-    private mutating func grow(_ growth: LogWriter.Growth) {
+    private mutating func grow(_ growth: JournalWriter.Growth) {
         do throws(DiskFailure) {
             try disk.allocate(growth.file, bytes: growth.bytes)
             writer.grown(growth)
@@ -93,7 +93,7 @@ public import Options
         }
     }
 
-    /// See `LogWriter.rotate`.
+    /// See `JournalWriter.rotate`.
     mutating func rotate() -> Bool { writer.rotate() }
 
     /// Requests a sync soon, whatever the policy says: up to a position, and of all segments before
@@ -103,7 +103,7 @@ public import Options
         wantedSegment = max(wantedSegment, segment)
     }
 
-    public mutating func append(_ record: borrowing LogRecord) { writer.append(record) }
+    public mutating func append(_ record: borrowing JournalRecord) { writer.append(record) }
 
     public mutating func append(_ end: TransactionEnd) -> CommitPosition { writer.append(end) }
 
@@ -118,15 +118,15 @@ public import Options
         }
     }
 
-    /// See `LogWriter.openSequence`.
+    /// See `JournalWriter.openSequence`.
     var openSequence: UInt32 { mutating get { writer.openSequence } }
 
-    /// See `LogWriter.covers`.
+    /// See `JournalWriter.covers`.
     public mutating func covers(_ end: CommitPosition, from segment: UInt32) -> Bool {
         writer.covers(end, from: segment)
     }
 
-    /// The failure of a log that takes no more writes.
+    /// The failure of a journal that takes no more writes.
     public var logFailure: DiskFailure? {
         mutating get { writer.state == .failed ? writer.failure : nil }
     }
@@ -222,7 +222,7 @@ public import Options
         mutating get { writer.state == .healthy && writer.written < writer.appended }
     }
 
-    /// When the shard has to wake up for the log if nothing else happens.
+    /// When the shard has to wake up for the journal if nothing else happens.
     public var nextDueMs: UInt64? {
         mutating get {
             if writer.state == .failed { return nil }
@@ -247,7 +247,7 @@ public import Options
     var hasFinishedWork: Bool { !inbox.isEmpty }
 
     /// Collects the jobs that workers have finished. Returns the position and the stamp up to which
-    /// the log is now durable, if they changed.
+    /// the journal is now durable, if they changed.
     mutating func takeFinished() -> (CommitPosition, Stamp)? {
         var safe: (CommitPosition, Stamp)?
         var next = unsafe inbox.drain()
@@ -283,9 +283,9 @@ public import Options
 
     // MARK: The end
 
-    /// Writes and syncs the rest of the log. The shard does this last, on its own thread, because
+    /// Writes and syncs the rest of the journal. The shard does this last, on its own thread, because
     /// nobody waits for it any more. nil: the disk refused.
-    public mutating func finish(at nowMs: UInt64) -> LogEnd? {
+    public mutating func finish(at nowMs: UInt64) -> JournalEnd? {
         while jobsOut > 0 {
             if inbox.isEmpty {
                 usleep(100)
@@ -302,7 +302,7 @@ public import Options
             return FileNames.segment(
                 epoch: writer.epoch.number, shard: writer.shard, sequence: $0.sequence)
         }
-        return LogEnd(position: writer.appended, open: writer.lastTrim, spare: spare)
+        return JournalEnd(position: writer.appended, open: writer.lastTrim, spare: spare)
     }
 
     private mutating func syncHere() {
@@ -316,16 +316,16 @@ public import Options
     }
 }
 
-/// The end of a log that is synced and takes no more writes.
-public struct LogEnd {
+/// The end of a journal that is synced and takes no more writes.
+public struct JournalEnd {
     public let position: CommitPosition
-    /// How to cut the last segment, once a manifest says where the log ends.
-    public let open: LogWriter.Trim
+    /// How to cut the last segment, once a manifest says where the journal ends.
+    public let open: JournalWriter.Trim
     /// A segment that was never used.
     let spare: String?
 }
 
-extension LogWriter.Trim {
+extension JournalWriter.Trim {
     /// A segment that can't be cut has zeros at its end, which do no harm.
     func cut(_ disk: FileDisk) {
         try? disk.truncate(file, bytes: bytes)

@@ -8,7 +8,7 @@ import Synchronization
 @safe struct SnapshotWalk {
     enum Stage: UInt8 {
         case none
-        /// The log must begin a new segment first.
+        /// The journal must begin a new segment first.
         case rotating
         /// Waits until all shards have begun a segment and the file exists.
         case waiting
@@ -23,10 +23,10 @@ import Synchronization
         case settling
         /// No transaction is in progress here. Waits until this is true of all shards.
         case settled
-        /// The shard has reported where its log ends. Waits until all shards have; then
+        /// The shard has reported where its journal ends. Waits until all shards have; then
         /// transactions may begin again.
         case ended
-        /// Waits until the log is synced up to `end`.
+        /// Waits until the journal is synced up to `end`.
         case syncing
     }
 
@@ -36,13 +36,13 @@ import Synchronization
     var cursor: UInt64 = 0
     var isAtEnd = false
     var end: CommitPosition = 0
-    /// The first segment of the log that the snapshot does not replace.
+    /// The first segment of the journal that the snapshot does not replace.
     var segment: UInt32 = 0
     /// Row buffers that are free, and how many are with the worker.
     var free: [RowsJob.Place] = unsafe []
     var rowsOut = 0
-    /// The size of the log when its growth was last counted.
-    var countedLogBytes: UInt64 = 0
+    /// The size of the journal when its growth was last counted.
+    var countedJournalBytes: UInt64 = 0
     /// When the next periodic snapshot is due.
     var nextMs = UInt64.max
 
@@ -57,8 +57,8 @@ import Synchronization
     /// The time per turn for scanning records. That is enough for some hundreds of records; then
     /// requests are served again.
     static let sliceNsMax: UInt64 = 100_000
-    /// If the log is smaller than this, no periodic snapshot and no shutdown snapshot is taken.
-    static let logBytesMin: UInt64 = 64 << 10
+    /// If the journal is smaller than this, no periodic snapshot and no shutdown snapshot is taken.
+    static let journalBytesMin: UInt64 = 64 << 10
 }
 
 extension Store {
@@ -119,7 +119,7 @@ extension Store {
     }
 
     /// The stages after the scan of the records. They find a moment when no transaction is in
-    /// progress on any shard. The part of the log that belongs to the snapshot ends there.
+    /// progress on any shard. The part of the journal that belongs to the snapshot ends there.
     private mutating func continueEnding(
         _ snapshotter: Snapshotter, longWriters: Int, activeWriters: Int
     ) {
@@ -215,7 +215,7 @@ extension Store {
             let info = tables[record.table]
             let owner = owners.identifier(of: record.owner.rawValue)
             unsafe rows.add(
-                LogRecord(
+                JournalRecord(
                     walked: record, slot: Slot.of(record.key, offset: info.slotOffset),
                     owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
                     table: tables.name(record.table) ?? nobody,
@@ -246,17 +246,17 @@ extension Store {
 
     // MARK: When
 
-    /// Counts the growth of the log, and requests a snapshot when it has grown enough since the
+    /// Counts the growth of the journal, and requests a snapshot when it has grown enough since the
     /// last one.
-    public mutating func noteLogGrowth() {
+    public mutating func noteJournalGrowth() {
         guard let journal = unsafe journal else { return }
         let written = unsafe journal.pointee.writer.bytesWritten
         // During a snapshot the growth of other shards' logs matters, too.
         let isWatching = isJournalBehind || snapshot.stage != .none
-        guard written != snapshot.countedLogBytes || isWatching else { return }
-        let total = unsafe durability.signals.pointee.logBytes
-            .add(written &- snapshot.countedLogBytes, ordering: .relaxed).newValue
-        snapshot.countedLogBytes = written
+        guard written != snapshot.countedJournalBytes || isWatching else { return }
+        let total = unsafe durability.signals.pointee.journalBytes
+            .add(written &- snapshot.countedJournalBytes, ordering: .relaxed).newValue
+        snapshot.countedJournalBytes = written
         // Keys are spread evenly, so each of the other shards has about as many bytes.
         let recordBytes = keyspace.liveBytes * shardCount
         let dueBytes = durability.snapshotDueBytes(recordBytes: recordBytes)
@@ -271,11 +271,11 @@ extension Store {
         if hasSnapshotWork { requestSnapshot() }
     }
 
-    /// Whether the log is large enough for a snapshot to be useful.
+    /// Whether the journal is large enough for a snapshot to be useful.
     public var hasSnapshotWork: Bool {
         mutating get {
-            unsafe durability.signals.pointee.logBytes.load(ordering: .relaxed)
-                >= SnapshotWalk.logBytesMin
+            unsafe durability.signals.pointee.journalBytes.load(ordering: .relaxed)
+                >= SnapshotWalk.journalBytesMin
         }
     }
 
@@ -284,7 +284,7 @@ extension Store {
         mutating get { shard == 0 && hasSnapshotWork ? snapshot.nextMs : nil }
     }
 
-    /// The log's own files may have filled the disk. A snapshot replaces them with a smaller file.
+    /// The journal's own files may have filled the disk. A snapshot replaces them with a smaller file.
     public mutating func relieveDisk() {
         guard let journal = unsafe journal, unsafe journal.pointee.isRetrying,
             unsafe journal.pointee.trouble == .full, hasSnapshotWork

@@ -7,12 +7,12 @@ public import Synchronization
 ///
 /// One snapshot runs at a time, in steps that block no shard:
 ///
-/// 1. Each shard begins a new segment of its log and reports where it begins (`begin`). When all
+/// 1. Each shard begins a new segment of its journal and reports where it begins (`begin`). When all
 ///    have, a worker creates the file.
 /// 2. Each shard walks its records and hands them over in rows, which the worker packs and writes
 ///    (`walked`).
 /// 3. No shard begins a long transaction until none is in progress anywhere (`calmed`), and then
-///    the same for short ones (`settled`). Then each reports how far its log goes (`ended`). So
+///    the same for short ones (`settled`). Then each reports how far its journal goes (`ended`). So
 ///    every transaction that a walk has seen is complete, and nobody has to look up its outcome in
 ///    logs that are deleted by then.
 /// 4. Once every log is synced up to there (`synced`), the worker finishes the file, replaces the
@@ -39,7 +39,7 @@ public import Synchronization
         var file: SnapshotFile?
         var failure: DiskFailure?
         var beganMs: UInt64
-        var logBytesAtStart: UInt64
+        var journalBytesAtStart: UInt64
     }
 
     @safe private struct State {
@@ -48,13 +48,13 @@ public import Synchronization
         var metrics = Metrics()
         /// After a failure, the next snapshot must not begin before this time.
         var retryMs: UInt64 = 0
-        /// Where the log of each shard ends, once the shard has stopped.
-        var logEnds: [LogEnd?]
+        /// Where the journal of each shard ends, once the shard has stopped.
+        var journalEnds: [JournalEnd?]
     }
 
     /// The pause after a failed snapshot.
     private static let retryAfterMs: UInt64 = 60_000
-    /// The bytes that each user has logged while the log was far beyond its bound, during this
+    /// The bytes that each user has logged while the journal was far beyond its bound, during this
     /// snapshot.
     let lateBytes = Guarded<[Principal: Int]>([:])
     private let disk: FileDisk
@@ -77,7 +77,7 @@ public import Synchronization
         unsafe self.signals = unsafe signals
         unsafe signals.pointee.number.store(manifest.snapshot, ordering: .relaxed)
         state = Guarded(
-            State(manifest: manifest, logEnds: Array(repeating: nil, count: epoch.shards)))
+            State(manifest: manifest, journalEnds: Array(repeating: nil, count: epoch.shards)))
         self.worker = worker
     }
 
@@ -92,7 +92,7 @@ public import Synchronization
             unsafe state.run = Run(
                 starts: none, segments: Array(repeating: 0, count: epoch.shards), ends: none,
                 missing: epoch.shards, beganMs: nowMs,
-                logBytesAtStart: signals.pointee.logBytes.load(ordering: .relaxed))
+                journalBytesAtStart: signals.pointee.journalBytes.load(ordering: .relaxed))
             unsafe signals.pointee.number.add(1, ordering: .relaxed)
             unsafe signals.pointee.stage.store(.beginning, ordering: .releasing)
             return true
@@ -105,7 +105,7 @@ public import Synchronization
 
     // MARK: What shards say
 
-    /// A shard has begun a new segment of its log. All changes up to `start` are in earlier
+    /// A shard has begun a new segment of its journal. All changes up to `start` are in earlier
     /// segments.
     func begin(_ shard: Int, start: CommitPosition, segment: UInt32) {
         let isLast = state.withLock { state in
@@ -125,13 +125,13 @@ public import Synchronization
     /// Called when a shard has no transaction in progress and blocks new ones.
     func settled() { count(then: .ending) }
 
-    /// Called with the log position `end` that covers every change that the shard's scan has seen.
+    /// Called with the journal position `end` that covers every change that the shard's scan has seen.
     func ended(_ shard: Int, end: CommitPosition) {
         state.withLock { $0.run?.ends[shard] = end }
         count(then: .syncing)
     }
 
-    /// Called when a shard's log is synced up to its `end`. With `logFailure` the log's content is
+    /// Called when a shard's journal is synced up to its `end`. With `logFailure` the journal's content is
     /// unknown, so the snapshot fails.
     func synced(logFailure: DiskFailure?) {
         let isLast = state.withLock { state in
@@ -169,8 +169,10 @@ public import Synchronization
 
     // MARK: The end
 
-    /// A shard's log is synced, and nothing more will be written to it.
-    func finished(_ shard: Int, _ end: LogEnd) { state.withLock { $0.logEnds[shard] = end } }
+    /// A shard's journal is synced, and nothing more will be written to it.
+    func finished(_ shard: Int, _ end: JournalEnd) {
+        state.withLock { $0.journalEnds[shard] = end }
+    }
 
     /// The last step of a shutdown. First the manifest records where each log ends, then the files
     /// are cut to that length. So the next start can tell a file that lost its end from one that
@@ -178,7 +180,7 @@ public import Synchronization
     /// their ends.
     public func close() {
         state.withLock { state in
-            let ends = state.logEnds.compactMap(\.self)
+            let ends = state.journalEnds.compactMap(\.self)
             guard state.run == nil, ends.count == epoch.shards,
                 (try? state.manifest.closed(at: ends.map(\.position)).write(disk)) != nil
             else { return }
@@ -237,8 +239,8 @@ public import Synchronization
                     .covered(by: file.header, firstSegments: run.segments)
                 try manifest.write(disk)
                 state.withLock { $0.manifest = manifest }
-                unsafe signals.pointee.logBytes.subtract(
-                    run.logBytesAtStart, ordering: .relaxed)
+                unsafe signals.pointee.journalBytes.subtract(
+                    run.journalBytesAtStart, ordering: .relaxed)
                 unsafe signals.pointee.bytes.store(UInt64(file.bytes), ordering: .relaxed)
                 // A file that can't be removed now is removed at the next start.
                 for path in (try? manifest.unneeded(disk)) ?? [] { try? disk.remove(path) }
@@ -251,7 +253,7 @@ public import Synchronization
             run.file?.abandon()
             log.error(
                 "snapshot failed", ("error", "\(failure)"),
-                ("hint", "the log is kept, so nothing is lost; it is tried again in a minute"))
+                ("hint", "the journal is kept, so nothing is lost; it is tried again in a minute"))
         } else if let file = run.file {
             log.info(
                 "snapshot", ("records", file.footer.records), ("bytes", file.bytes),
@@ -292,8 +294,8 @@ public import Synchronization
     public let stage = Atomic<Stage>(.idle)
     /// Snapshots that have ended, successfully or not.
     public let ended = Atomic<UInt64>(0)
-    /// Bytes of log that the last snapshot does not cover.
-    public let logBytes = Atomic<UInt64>(0)
+    /// Bytes of journal that the last snapshot does not cover.
+    public let journalBytes = Atomic<UInt64>(0)
     /// The size of the last snapshot.
     public let bytes = Atomic<UInt64>(0)
 

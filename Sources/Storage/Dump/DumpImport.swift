@@ -152,7 +152,7 @@ public struct DumpImport {
     }
 
     private func add(_ entry: RDBEntry, in table: [UInt8], _ stamp: Stamp, to rows: SnapshotRows) {
-        var record = LogRecord()
+        var record = JournalRecord()
         record.stamp = stamp
         record.created = stamp
         record.version = 1

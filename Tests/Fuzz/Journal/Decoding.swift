@@ -19,8 +19,8 @@ struct Directory {
         Self.withRecord { rows.add($0) }
         do {
             for shard in 0..<2 {
-                let wish = LogWriter.firstSegment(epoch, shard: shard, sizes: Self.sizes)
-                var log = LogWriter(try wish.make(disk), sizes: Self.sizes)
+                let wish = JournalWriter.firstSegment(epoch, shard: shard, sizes: Self.sizes)
+                var log = JournalWriter(try wish.make(disk), sizes: Self.sizes)
                 Self.withRecord { log.append($0) }
                 while let write = log.pendingWrite() {
                     try disk.write(write.file, at: write.offset, write.bytes)
@@ -88,14 +88,14 @@ struct Directory {
         return maker.bytes
     }
 
-    static let sizes = LogWriter.Sizes(firstBytes: 4096, bytesMax: 4096, growthBytes: 4096)
+    static let sizes = JournalWriter.Sizes(firstBytes: 4096, bytesMax: 4096, growthBytes: 4096)
 
-    static func withRecord(_ body: (borrowing LogRecord) -> Void) {
+    static func withRecord(_ body: (borrowing JournalRecord) -> Void) {
         let key = Array("key".utf8)
         let value = Array("{\"a\":\"words and words and words and words and words\"}".utf8)
         key.withUnsafeBytes { key in
             value.withUnsafeBytes { value in
-                var record = LogRecord()
+                var record = JournalRecord()
                 record.key = key
                 record.value = value
                 record.table = key

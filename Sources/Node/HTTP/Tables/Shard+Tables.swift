@@ -169,7 +169,8 @@ extension Shard {
         if let refusal = refusal(work, record) { return refusal }
         if store.isHeldBack(work.asker), work.kind == .put || work.kind == .patch, !work.isDraft {
             var outcome = Outcome.error(
-                .serviceUnavailable, "You write faster than snapshots shorten the log: try again")
+                .serviceUnavailable,
+                "You write faster than snapshots shorten the journal: try again")
             outcome.extras.retryAfterS = 1
             return outcome
         }
@@ -374,7 +375,7 @@ extension Shard {
         case .tooLarge, .grownTooLarge:
             return .error(
                 .contentTooLarge, "The key or the value is too long: --max-value has the limit")
-        case .unwritable: return store.logRefusal
+        case .unwritable: return store.journalRefusal
         }
     }
 

@@ -90,7 +90,9 @@ extension Shard {
     @inline(never)
     private mutating func serveLines() {
         let resp = unsafe resp
-        guard unsafe !resp.pointee.isServingWaiting, store.logMark.transaction == 0 else { return }
+        guard unsafe !resp.pointee.isServingWaiting, store.journalMark.transaction == 0 else {
+            return
+        }
         unsafe resp.pointee.isServingWaiting = true
         var locked: [WaitingClients.WaitingKey] = []
         while let key = unsafe resp.pointee.waiting.nextChanged() {

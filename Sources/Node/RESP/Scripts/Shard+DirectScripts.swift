@@ -28,22 +28,22 @@ extension Shard {
         if needsAll ? shards > 1 : reach(of: facts, words, context) != .here { return false }
         if hasLocks, needsAll || mustWait(facts, words, context) { return false }
         let reservedBytes = TransactionEnd.bytes(others: shards - 1)
-        guard store.reserveLog(reservedBytes) else { return false }
+        guard store.reserveJournal(reservedBytes) else { return false }
         context.transaction = store.nextTransaction()
         let isAdmin = unsafe mayAdminister(session)
         guard
             case .success(let run) = beginScript(
                 facts.command, words, context, mayAdminister: isAdmin)
         else {
-            store.releaseLogRoom(reservedBytes)
+            store.releaseJournalRoom(reservedBytes)
             return false
         }
-        store.logMark = LogMark(transaction: context.transaction)
+        store.journalMark = JournalMark(transaction: context.transaction)
         let event = runLocalCommands(of: run, facts, words, needsAll: needsAll)
         let resp = unsafe resp
         unsafe resp.pointee.out.version = context.version
         if event == .ended, unsafe run.machine.replyBytes.count <= ReplyMemory.copiedBytesMax {
-            store.releaseLogRoom(reservedBytes)
+            store.releaseJournalRoom(reservedBytes)
             store.endAtomicWrites()
             // A write to a strong table is durable only once the end record is synced.
             if store.commitPoint.waitsForDisk { store.syncBeforeRevealing() }
@@ -141,8 +141,8 @@ extension Shard {
         reservedBytes: Int
     ) {
         let resp = unsafe resp
-        let mark = store.logMark
-        store.logMark = LogMark()
+        let mark = store.journalMark
+        store.journalMark = JournalMark()
         store.noteUncommitted(mark)
         if !claim.isEmpty { transactions.locks.hold(claim, for: mark.transaction) }
         flushReplies(line)

@@ -132,9 +132,9 @@ extension Shard {
         }
         // Log the record outside any transaction, because other clients can call the function at
         // once.
-        let mark = store.logMark
-        store.logMark = LogMark()
-        defer { store.logMark = mark }
+        let mark = store.journalMark
+        store.journalMark = JournalMark()
+        defer { store.journalMark = mark }
         let isStored = unsafe StoredSetting.functionsName.withUnsafeBytes { name in
             unsafe RDBPayload.make(libraries: next.texts).withUnsafeBytes { bytes in
                 let key = unsafe Key(ReservedTable.settings, name, store.keyspace.hashing)

@@ -127,7 +127,7 @@ extension Shard {
         let snapshots = store.durability.snapshotter?.metrics ?? Snapshotter.Metrics()
         let isRewriting = unsafe store.durability.signals.pointee.isRunning
         let base = unsafe store.durability.signals.pointee.bytes.load(ordering: .relaxed)
-        let log = unsafe store.durability.signals.pointee.logBytes.load(ordering: .relaxed)
+        let log = unsafe store.durability.signals.pointee.journalBytes.load(ordering: .relaxed)
         let total = totals()
         let runningS = dumps.beganMs.map { "\((turn.nowMs &- min($0, turn.nowMs)) / 1000)" }
         let tookS = dumps.lastTookMs.map { "\($0 / 1000)" }

@@ -2,27 +2,27 @@ public import Keyspace
 
 /// One log as an earlier run left it: the segments of one shard of one epoch.
 ///
-/// The log is read twice. `examine` checks every byte and finds the valid end, without changing
+/// The journal is read twice. `examine` checks every byte and finds the valid end, without changing
 /// anything. `read` then delivers the records. Any thread may call either, and several logs can be
 /// read at once.
-public struct LogSource: Hashable, Sendable {
+public struct JournalSource: Hashable, Sendable {
     public let epoch: Epoch
     public let shard: Int
     /// Changes up to here are in the snapshot.
     public let start: CommitPosition
-    /// The log's last position, fixed when a later epoch began; nil for the last epoch.
+    /// The journal's last position, fixed when a later epoch began; nil for the last epoch.
     let end: CommitPosition?
-    /// The log must reach at least this position, which was relied on as durable.
+    /// The journal must reach at least this position, which was relied on as durable.
     let reached: CommitPosition
-    /// The first segment that must exist; 0 if the log is not needed.
+    /// The first segment that must exist; 0 if the journal is not needed.
     let firstSegment: UInt32
     /// The sequence numbers of the existing segments, in order.
     let sequences: [UInt32]
-    /// Whether the last file may be shorter than when it was created, because the log's end has
+    /// Whether the last file may be shorter than when it was created, because the journal's end has
     /// been recorded.
     let mayBeCut: Bool
 
-    /// The result of examining a log: where its valid part ends.
+    /// The result of examining a journal: where its valid part ends.
     public struct Verdict: Sendable {
         /// The position of the last change.
         public internal(set) var last: CommitPosition
@@ -32,7 +32,7 @@ public struct LogSource: Hashable, Sendable {
         public internal(set) var stampMax = Stamp(rawValue: 0)
         /// The total size of the frames read.
         public internal(set) var bytesRead = 0
-        /// The valid length of each segment that belongs to the log.
+        /// The valid length of each segment that belongs to the journal.
         var segmentBytes: [Int] = []
         var transactions = TransactionsSeen()
     }
@@ -43,14 +43,14 @@ public struct LogSource: Hashable, Sendable {
 
     // MARK: Examining
 
-    /// Reads the log to its end. Throws on damage that a power cut cannot explain.
+    /// Reads the journal to its end. Throws on damage that a power cut cannot explain.
     public func examine(_ disk: any Disk) throws(JournalFailure) -> Verdict {
         var verdict = Verdict(last: start)
         try follow(disk, &verdict)
         return verdict
     }
 
-    /// Like `examine`. If this throws, `verdict` describes the log up to the damage.
+    /// Like `examine`. If this throws, `verdict` describes the journal up to the damage.
     func follow(_ disk: any Disk, _ verdict: inout Verdict) throws(JournalFailure) {
         guard firstSegment > 0 else {
             verdict.last = max(start, end ?? start)
@@ -66,7 +66,7 @@ public struct LogSource: Hashable, Sendable {
         }
     }
 
-    /// Examines one segment. Returns true if the log ends in it.
+    /// Examines one segment. Returns true if the journal ends in it.
     private func examine(
         _ disk: any Disk, _ place: Int, _ next: inout CommitPosition?, _ verdict: inout Verdict
     ) throws(JournalFailure) -> Bool {
@@ -157,7 +157,7 @@ public struct LogSource: Hashable, Sendable {
         }
     }
 
-    /// Whether a segment continues the log at the expected position.
+    /// Whether a segment continues the journal at the expected position.
     private func goesOn(
         _ disk: any Disk, in place: Int, at next: CommitPosition?
     ) throws(JournalFailure) -> Bool {
@@ -168,7 +168,7 @@ public struct LogSource: Hashable, Sendable {
         return next.map { frame.first == $0 } ?? (frame.first <= start + 1)
     }
 
-    /// The log ends here. The bytes that follow decide whether that is a torn tail or damage.
+    /// The journal ends here. The bytes that follow decide whether that is a torn tail or damage.
     private func judgeEnd(
         _ disk: any Disk, _ reader: inout SegmentReader, _ place: Int, _ next: CommitPosition?,
         _ verdict: inout Verdict
@@ -211,17 +211,17 @@ public struct LogSource: Hashable, Sendable {
     // MARK: Reading
 
     /// Passes each valid change after `start` to `body`, in order, if it belongs to `shard` under
-    /// the current shard `count`. The log must have been examined. `verdicts` covers all logs of
+    /// the current shard `count`. The journal must have been examined. `verdicts` covers all logs of
     /// the epoch, by shard. `undone` lists the epoch's incomplete transactions. Their records go to
     /// `passedOver`, because a later list change may build on one (see `Replay`).
     ///
-    /// When the number of shards is what it was in that epoch, a log belongs to one shard entirely.
+    /// When the number of shards is what it was in that epoch, a journal belongs to one shard entirely.
     /// When it isn't, each shard's thread reads every log that has something for it
     /// (`hasRecords(for:of:)`) and skips the rest, at some nanoseconds a record: cheaper than
     /// forwarding records through a mailbox.
     public func read(
         _ disk: any Disk, for shard: Int, of count: Int, verdicts: [Verdict], undone: Set<UInt64>,
-        passedOver: (borrowing LogRecord) -> Void, _ body: (borrowing LogRecord) -> Void
+        passedOver: (borrowing JournalRecord) -> Void, _ body: (borrowing JournalRecord) -> Void
     ) throws(JournalFailure) {
         let verdict = verdicts[self.shard]
         let routes = count != epoch.shards
@@ -271,7 +271,7 @@ public struct LogSource: Hashable, Sendable {
         }
     }
 
-    /// Whether the log may have records for a shard of `count`.
+    /// Whether the journal may have records for a shard of `count`.
     public func hasRecords(for shard: Int, of count: Int) -> Bool {
         Placement.meet(old: self.shard, of: epoch.shards, new: shard, of: count)
     }
@@ -280,15 +280,15 @@ public struct LogSource: Hashable, Sendable {
 
     /// Syncs the data that was read. After a kill the last writes may be only in the page cache,
     /// and the node relies on them from now on. The files keep their length: until the next
-    /// manifest records the log's end, a truncated file would look damaged.
+    /// manifest records the journal's end, a truncated file would look damaged.
     func settle(_ disk: any Disk, _ verdict: Verdict) throws(DiskFailure) {
-        // A log of an earlier epoch was already synced when the next epoch began.
+        // A journal of an earlier epoch was already synced when the next epoch began.
         guard end == nil else { return }
         try each(verdict, disk) { file, _ throws(DiskFailure) in try disk.sync(file) }
     }
 
-    /// Frees the space after the log's end, which a manifest now records. Anything left over is
-    /// freed at the next start, or when a snapshot covers the log.
+    /// Frees the space after the journal's end, which a manifest now records. Anything left over is
+    /// freed at the next start, or when a snapshot covers the journal.
     func trim(_ disk: any Disk, _ verdict: Verdict) throws(DiskFailure) {
         for sequence in sequences[verdict.segmentBytes.count...].reversed() {
             try disk.remove(segment(sequence).path)

@@ -15,7 +15,7 @@ extension Shard {
     /// transaction already.
     @inline(never)
     mutating func mayWriteSeveral(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
-        guard store.logMark.transaction == 0 else { return false }
+        guard store.journalMark.transaction == 0 else { return false }
         return !facts.hasKeys || words.count > Int(facts.firstKey + facts.keyStep)
     }
 
@@ -24,23 +24,23 @@ extension Shard {
     mutating func beginWriting(_ transaction: UInt64) -> Bool {
         if transactions.blocksLongWriters { return false }
         transactions.longWriters += 1
-        // If the log has no room for the end record, the command's first write fails too.
-        _ = store.keepLogRoom(TransactionEnd.fixedBytes, for: transaction)
+        // If the journal has no room for the end record, the command's first write fails too.
+        _ = store.keepJournalRoom(TransactionEnd.fixedBytes, for: transaction)
         return true
     }
 
     /// Ends a transaction begun by `beginWriting`. The caller releases its locks.
     mutating func endWriting(_ transaction: UInt64, hasWritten: Bool) {
         transactions.longWriters -= 1
-        store.releaseLogRoom(for: transaction)
+        store.releaseJournalRoom(for: transaction)
         guard hasWritten else { return }
-        store.revealedWrite = store.logEnd(TransactionEnd(id: transaction))
+        store.revealedWrite = store.journalEnd(TransactionEnd(id: transaction))
         if store.hasStrongTables { store.syncBeforeRevealing() }
     }
 
     // MARK: Over shards
 
-    /// Refuses a transaction because the log has no room for its end record.
+    /// Refuses a transaction because the journal has no room for its end record.
     mutating func refuseUnlogged(_ kind: RESPTransaction.Kind, into out: inout RESPWriter) {
         guard kind == .exec else {
             return out.error(RedisError.refusal(.unwritable, isInCluster: store.isInCluster))
@@ -50,14 +50,14 @@ extension Shard {
         )
     }
 
-    /// Commits a transaction after all its commands have run: its end record goes into the log. The
+    /// Commits a transaction after all its commands have run: its end record goes into the journal. The
     /// client gets the reply when that record is safe.
     mutating func decide(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ reply: [UInt8]?
     ) {
         let others = unsafe transaction.pointee.lasts.filter { $0.shard != number }
         unsafe transaction.pointee.reply = reply
-        unsafe transaction.pointee.decided = store.logEnd(
+        unsafe transaction.pointee.decided = store.journalEnd(
             TransactionEnd(id: transaction.pointee.id, others: others))
         if unsafe mayEndAtOnce(transaction) {
             if let index = unsafe connection(of: transaction.pointee.ticket) {
@@ -86,10 +86,10 @@ extension Shard {
     /// Whether the reply to a committed transaction can be sent.
     mutating func hasDecided() -> Bool {
         guard let first = unsafe transactions.decided.first else { return false }
-        return unsafe first.pointee.decided <= store.commitPoint.safe || hasLogFailed
+        return unsafe first.pointee.decided <= store.commitPoint.safe || hasJournalFailed
     }
 
-    private var hasLogFailed: Bool {
+    private var hasJournalFailed: Bool {
         mutating get {
             guard let journal = unsafe store.journal else { return false }
             return unsafe journal.pointee.logFailure != nil

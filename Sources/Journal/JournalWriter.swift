@@ -1,7 +1,7 @@
 import Invariant
 public import Keyspace
 
-/// The writer of one shard's log. It gathers a turn's records into a frame and tells the caller
+/// The writer of one shard's journal. It gathers a turn's records into a frame and tells the caller
 /// which file operations to perform. It does no I/O itself.
 ///
 /// A turn of the shard:
@@ -16,7 +16,7 @@ public import Keyspace
 /// Records go into the open segment. A spare segment is requested in advance (`wantsSegment`) and
 /// used when the open one is full. If a record fits neither (it is large, or the spare is not
 /// ready), `room` tells the caller to extend the open segment first. So every write applied in
-/// memory has room in the log, and a full disk refuses a write before it is carried out.
+/// memory has room in the journal, and a full disk refuses a write before it is carried out.
 ///
 /// Appending allocates nothing: one buffer, which grows to what a turn needs and is given back
 /// after an unusually large one.
@@ -24,12 +24,12 @@ public import Keyspace
 /// Getters are `mutating`, so that the writer is passed by address: see
 /// docs/internals/compiler-workarounds.md.
 @safe
-public struct LogWriter: ~Copyable {
+public struct JournalWriter: ~Copyable {
     public enum State: UInt8, Sendable {
         case healthy
         /// Disk space or a new file could not be allocated. Records that fit the existing space are
         /// still accepted. The node retries `wantsSegment` and `wantsGrowth` about once a second,
-        /// and the first success makes the log healthy again.
+        /// and the first success makes the journal healthy again.
         case short
         /// A write ran out of space although the space was preallocated. It is retried about once a
         /// second, with the same bytes, in a range that no sync has covered.
@@ -234,7 +234,7 @@ public struct LogWriter: ~Copyable {
     private var isSyncing = false
     private var isRotationWanted = false
 
-    /// Creates a shard's log for a new epoch. The `firstSegment` must already exist. The first
+    /// Creates a shard's journal for a new epoch. The `firstSegment` must already exist. The first
     /// change gets position 1, as in a new keyspace.
     public init(_ first: ReadySegment, sizes: Sizes = Sizes()) {
         epoch = first.segment.epoch
@@ -246,9 +246,9 @@ public struct LogWriter: ~Copyable {
         synced = position
         stated = position
         unsafe buffer = .allocate(byteCount: capacity, alignment: 16)
-        unsafe ring = .allocate(capacity: LogWriter.unsyncedMax)
+        unsafe ring = .allocate(capacity: JournalWriter.unsyncedMax)
         unsafe ring.initialize(
-            to: LogWriter.begin(
+            to: JournalWriter.begin(
                 first, position))
     }
 
@@ -277,7 +277,7 @@ public struct LogWriter: ~Copyable {
 
     // MARK: Room
 
-    /// Whether the log has room for records whose `encodedBytes` add up to `bytes`. Called before
+    /// Whether the journal has room for records whose `encodedBytes` add up to `bytes`. Called before
     /// the write is carried out.
     public mutating func room(for bytes: Int) -> Room {
         if state.rawValue >= State.writesShort.rawValue { return .refused }
@@ -285,7 +285,7 @@ public struct LogWriter: ~Copyable {
         let open = unsafe current.pointee
         if aligned(open.used) + need <= open.allocated { return .ready }
         if let spare, Segment.headerBytes + need <= spare.allocated,
-            ringCount < LogWriter.unsyncedMax
+            ringCount < JournalWriter.unsyncedMax
         {
             return .ready
         }
@@ -342,11 +342,11 @@ public struct LogWriter: ~Copyable {
     }
 
     /// Requests a new segment before the open one is full, so that a snapshot starting there makes
-    /// the open one obsolete. Returns true once the log is on a fresh segment.
+    /// the open one obsolete. Returns true once the journal is on a fresh segment.
     public mutating func rotate() -> Bool {
         if unsafe current.pointee.used == Segment.headerBytes { return true }
         isRotationWanted = true
-        guard spare != nil, ringCount < LogWriter.unsyncedMax else { return false }
+        guard spare != nil, ringCount < JournalWriter.unsyncedMax else { return false }
         closeFrame()
         openNext()
         return true
@@ -358,7 +358,7 @@ public struct LogWriter: ~Copyable {
         invariant(
             spare == nil && ready.segment.sequence == openSequence + 1,
             "a segment came that was not asked for")
-        spare = LogWriter.begin(ready, appended)
+        spare = JournalWriter.begin(ready, appended)
         recover(from: .short)
     }
 
@@ -373,7 +373,7 @@ public struct LogWriter: ~Copyable {
     /// Appends a change and returns its position, which equals the one that `Keyspace` assigned.
     @inline(__always)
     @discardableResult
-    public mutating func append(_ record: borrowing LogRecord) -> CommitPosition {
+    public mutating func append(_ record: borrowing JournalRecord) -> CommitPosition {
         let bytes = record.encodedBytes
         let at = makePlace(bytes)
         unsafe record.encode(bytes, at: buffer + at)
@@ -393,7 +393,7 @@ public struct LogWriter: ~Copyable {
         return appended
     }
 
-    /// Whether the log does not yet record the latest sync, and no pending frame will. An idle log
+    /// Whether the journal does not yet record the latest sync, and no pending frame will. An idle log
     /// then needs `appendWatermark`, a write and a sync. Otherwise damage to its last frames would
     /// look like a tail torn by a power cut.
     public var wantsWatermark: Bool {
@@ -411,7 +411,7 @@ public struct LogWriter: ~Copyable {
         }
     }
 
-    /// Appends a frame that only says how far the log is synced. Afterwards, check `wantsGrowth`
+    /// Appends a frame that only says how far the journal is synced. Afterwards, check `wantsGrowth`
     /// and `pendingWrite` as usual.
     public mutating func appendWatermark() {
         beginFrame(0)
@@ -420,7 +420,7 @@ public struct LogWriter: ~Copyable {
     /// Reserves `bytes` in the open frame. Starts a new frame or segment if needed.
     @inline(__always)
     private mutating func makePlace(_ bytes: Int) -> Int {
-        if frameAt < 0 || fill - frameAt + bytes > LogWriter.frameBytesTarget {
+        if frameAt < 0 || fill - frameAt + bytes > JournalWriter.frameBytesTarget {
             beginFrame(bytes)
         } else {
             let open = unsafe current.pointee
@@ -441,7 +441,7 @@ public struct LogWriter: ~Copyable {
         let open = unsafe current.pointee
         // Room for one more head is left at the end of each segment.
         let end = aligned(open.used + Frame.headBytes + bytes) + Frame.headBytes
-        if spare != nil, ringCount < LogWriter.unsyncedMax,
+        if spare != nil, ringCount < JournalWriter.unsyncedMax,
             end > open.allocated || open.used >= sizes.bytesMax
         {
             openNext()
@@ -516,11 +516,11 @@ public struct LogWriter: ~Copyable {
     }
 
     private var current: UnsafeMutablePointer<Open> {
-        mutating get { unsafe ring + (ringFirst + ringCount - 1) % LogWriter.unsyncedMax }
+        mutating get { unsafe ring + (ringFirst + ringCount - 1) % JournalWriter.unsyncedMax }
     }
 
     private mutating func place(_ number: Int) -> UnsafeMutablePointer<Open> {
-        unsafe ring + (ringFirst + number) % LogWriter.unsyncedMax
+        unsafe ring + (ringFirst + number) % JournalWriter.unsyncedMax
     }
 
     // MARK: Writing
@@ -563,7 +563,7 @@ public struct LogWriter: ~Copyable {
         else { return }
         fill = 0
         unsafe last.pointee.pendingAt = 0
-        if capacity > LogWriter.bufferBytesKept {
+        if capacity > JournalWriter.bufferBytesKept {
             unsafe buffer.deallocate()
             capacity = 64 << 10
             unsafe buffer = .allocate(byteCount: capacity, alignment: 16)
@@ -612,7 +612,7 @@ public struct LogWriter: ~Copyable {
     public mutating func nextTrim() -> Trim? {
         guard trimmable > 0 else { return nil }
         let open = unsafe place(0).pointee
-        ringFirst = (ringFirst + 1) % LogWriter.unsyncedMax
+        ringFirst = (ringFirst + 1) % JournalWriter.unsyncedMax
         ringCount -= 1
         trimmable -= 1
         writing -= 1
@@ -634,7 +634,7 @@ public struct LogWriter: ~Copyable {
         return (spare.file, spare.sequence)
     }
 
-    /// The sequence number of the open segment. A snapshot that begins now must keep the log from
+    /// The sequence number of the open segment. A snapshot that begins now must keep the journal from
     /// this segment on.
     public var openSequence: UInt32 { mutating get { unsafe current.pointee.sequence } }
 
@@ -644,7 +644,7 @@ public struct LogWriter: ~Copyable {
         mutating get { unsafe place(trimmable).pointee.sequence }
     }
 
-    /// Whether the log is ready for a snapshot that began at `segment` and ended at `end`: it is
+    /// Whether the journal is ready for a snapshot that began at `segment` and ended at `end`: it is
     /// synced up to `end`, and no earlier segment is still in use.
     public mutating func covers(_ end: CommitPosition, from segment: UInt32) -> Bool {
         synced >= end && unsyncedSequence >= segment

@@ -15,7 +15,7 @@ public struct OwnerID: Hashable, Sendable, BitwiseCopyable {
     public static let system = OwnerID(high: 0, low: 1)
 }
 
-/// One change as stored in a log or a snapshot. It uses names where the keyspace uses numbers, so
+/// One change as stored in a journal or a snapshot. It uses names where the keyspace uses numbers, so
 /// it means the same to another run or another node.
 ///
 /// The caller owns the bytes. When reading, they are valid until the next record is read.
@@ -42,7 +42,7 @@ public struct OwnerID: Hashable, Sendable, BitwiseCopyable {
 ///     table name, content type, key, value
 /// ```
 @safe
-public struct LogRecord {
+public struct JournalRecord {
     public enum Kind: UInt8, Sendable {
         /// The record's new state.
         case updated = 1
@@ -80,7 +80,7 @@ public struct LogRecord {
     public var splicePlace: UInt32 = 0
     public var spliceRemoved: UInt32 = 0
     public var spliceCountChange: Int32 = 0
-    /// Not stored in the log. Set if the snapshot's scan ended after this change. The value that
+    /// Not stored in the journal. Set if the snapshot's scan ended after this change. The value that
     /// the change applies to may then have been gone before the scan reached it.
     public var isOvertaken = false
     public var table: UnsafeRawBufferPointer
@@ -174,7 +174,7 @@ public struct LogRecord {
 
 // MARK: Log encoding
 
-extension LogRecord {
+extension JournalRecord {
     enum Part {
         static let owner: UInt16 = 1
         static let space: UInt16 = 2
@@ -195,7 +195,7 @@ extension LogRecord {
     public static let overheadBytesMax =
         fixedBytes + 16 + 8 + 8 + 8 + 16 + 2 + 8 + spliceBytes + Tables.nameBytesMax
 
-    /// Whether the record changes the keyspace. Only such records take a log position.
+    /// Whether the record changes the keyspace. Only such records take a journal position.
     @inline(__always) public var takesPosition: Bool {
         kind.rawValue <= Kind.evicted.rawValue || kind == .spliced
     }
@@ -209,10 +209,10 @@ extension LogRecord {
         return opening == 0x6166_6564 && ending == 0x746C_7561
     }
 
-    /// The record's size in a log.
+    /// The record's size in a journal.
     @inline(__always)
     public var encodedBytes: Int {
-        var bytes = LogRecord.fixedBytes
+        var bytes = JournalRecord.fixedBytes
         if owner != .anonymous { bytes += 16 }
         if space != .shared { bytes += 8 }
         if created != stamp { bytes += 8 }
@@ -221,7 +221,7 @@ extension LogRecord {
         let type = unsafe contentType.count
         if type > 0 { bytes += 2 + type }
         if transaction != 0 { bytes += 8 }
-        if kind == .spliced { bytes += LogRecord.spliceBytes }
+        if kind == .spliced { bytes += JournalRecord.spliceBytes }
         if !hasDefaultTable { bytes += unsafe table.count }
         return unsafe bytes + key.count + value.count
     }
@@ -230,7 +230,7 @@ extension LogRecord {
     @inline(__always)
     func encode(_ bytes: Int, at base: UnsafeMutableRawPointer) {
         var parts: UInt16 = 0
-        var offset = LogRecord.fixedBytes
+        var offset = JournalRecord.fixedBytes
         if owner != .anonymous {
             parts |= Part.owner
             unsafe base.put(owner.high, at: offset)
@@ -275,7 +275,7 @@ extension LogRecord {
             unsafe base.put(splicePlace, at: offset + 8)
             unsafe base.put(spliceRemoved, at: offset + 12)
             unsafe base.put(spliceCountChange, at: offset + 16)
-            offset += LogRecord.spliceBytes
+            offset += JournalRecord.spliceBytes
         }
         var tableCount = 0
         if !hasDefaultTable {
@@ -295,7 +295,7 @@ extension LogRecord {
         unsafe base.put(parts, at: 6)
         unsafe base.put(stamp.rawValue, at: 8)
         unsafe base.put(
-            version & LogRecord.versionMax | UInt64(slot) << 48, at: 16)
+            version & JournalRecord.versionMax | UInt64(slot) << 48, at: 16)
         unsafe base.put(
             UInt32(truncatingIfNeeded: key.count) | UInt32(truncatingIfNeeded: tableCount) << 16,
             at: 24)
@@ -303,7 +303,7 @@ extension LogRecord {
 
     /// Decodes a record that fills `bytes` exactly; nil if the bytes are invalid.
     @inline(__always)
-    static func decode(_ bytes: UnsafeRawBufferPointer) -> LogRecord? {
+    static func decode(_ bytes: UnsafeRawBufferPointer) -> JournalRecord? {
         guard let base = bytes.baseAddress, bytes.count >= fixedBytes,
             unsafe Int(base.get(0, UInt32.self)) == bytes.count,
             let kind = unsafe Kind(rawValue: base.get(4, UInt8.self)),
@@ -311,7 +311,7 @@ extension LogRecord {
         else { return nil }
         let parts = unsafe base.get(6, UInt16.self)
         guard parts & ~Part.all == 0, unsafe base.get(27, UInt8.self) == 0 else { return nil }
-        var record = LogRecord()
+        var record = JournalRecord()
         record.kind = kind
         record.valueKind = valueKind
         record.stamp = unsafe Stamp(rawValue: base.get(8, UInt64.self))
