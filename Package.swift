@@ -166,7 +166,7 @@ let package = Package(
         serverTests("HTTPServerTests", also: ["COpenSSL", "CNghttp2"]),
         serverTests("RedisServerTests"),
         serverTests("LiveServerTests"),
-        serverTests("NodeServerTests"),
+        serverTests("NodeServerTests", also: ["HTTPAPI"]),
     ]
 )
 

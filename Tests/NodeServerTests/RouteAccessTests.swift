@@ -2,7 +2,7 @@ import TestClient
 import Testing
 import Wire
 
-@testable import enum Node.Route
+@testable import enum HTTPAPI.Route
 
 /// Walks the route table. A new route does not compile until `sample` has a row for it.
 @Suite struct `Every route for everybody` {

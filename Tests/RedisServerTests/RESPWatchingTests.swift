@@ -41,6 +41,23 @@ import Testing
         }
     }
 
+    @Test func `a PUBLISH does not overtake the notification of a long command`() throws {
+        let server = try NodeShape(io: .uring, shards: 2).start()
+        let (listener, redis) = (try RESPCaller(server), try RESPCaller(server))
+        defer { withExtendedLifetime(server) {} }
+        _ = try redis.ask(
+            "EVAL", "for i = 1, 20000 do redis.call('SADD', KEYS[1], i) end", "1", "{t}a")
+        #expect(try redis.ask("CONFIG", "SET", "notify-keyspace-events", "KA") == "OK")
+        _ = try listener.ask("SUBSCRIBE", "__keyspace@0__:{t}b")
+        _ = try redis.ask("MULTI")
+        _ = try redis.ask("SUNIONSTORE", "{t}b", "{t}a")
+        _ = try redis.ask("PUBLISH", "__keyspace@0__:{t}b", "after")
+        _ = try redis.ask("EXEC")
+        for event in ["sunionstore", "after"] {
+            #expect(RESPCaller.text(try listener.hear()).hasSuffix(" \(event)]"))
+        }
+    }
+
     @Test func `a paused node lets reads through and carries out writes afterwards`() throws {
         let server = try NodeShape(io: .uring, shards: 2).start()
         let (admin, redis) = (try RESPCaller(server), try RESPCaller(server))

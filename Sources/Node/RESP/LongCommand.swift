@@ -336,6 +336,8 @@ extension Shard {
         if unsafe long.pointee.out.isFull { isDone = true }
         store.noteUncommitted(store.journalMark)
         unsafe long.pointee.last = max(long.pointee.last, store.journalMark.last)
+        // The reply may resume a transaction, whose next command must not overtake these events.
+        announceChanges()
         if isDone {
             if !isCounted { countCommand(head.facts) }
             let last = unsafe long.pointee.last
@@ -356,7 +358,6 @@ extension Shard {
         }
         store.journalMark = mark
         store.commandClient = Store.noCommand
-        announceChanges()
         store.revealedWrite = revealedBefore
         return isDone
     }

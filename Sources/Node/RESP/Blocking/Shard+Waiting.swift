@@ -111,6 +111,8 @@ extension Shard {
     }
 
     private mutating func serve(_ key: WaitingClients.WaitingKey) {
+        // A client that blocked before its table became strong would pop without agreement.
+        if store.isStrong(key.table) { return }
         let resp = unsafe resp
         // Elements stay reserved for clients that were already woken, until those decline them.
         var promised = 0
