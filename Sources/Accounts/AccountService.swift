@@ -3,7 +3,6 @@ import Glibc
 public import Identity
 public import Machine
 public import Options
-import Synchronization
 
 /// Settings for logins, fixed at start.
 public struct AccountSettings: Sendable {

@@ -1,7 +1,6 @@
 import Storage
 public import Identity
 public import Keyspace
-import Machine
 import Wire
 
 /// An internal record that `AccountService` needs to store. `storeEnded` reports the result.

@@ -1,7 +1,5 @@
 public import Storage
-import Identity
 public import Keyspace
-import Machine
 
 /// The identity of a stream or a WebSocket, and when it expires.
 public struct Credential: BitwiseCopyable {

@@ -1,5 +1,4 @@
 import Identity
-import Machine
 
 /// Decides which failed logins get a log line. The line has the client's address, for the operator
 /// and for tools that block attackers.

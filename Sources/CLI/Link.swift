@@ -1,5 +1,4 @@
 import Glibc
-import Wire
 
 /// One connection to a server, as a stream of bytes.
 final class Link {

@@ -1,4 +1,3 @@
-import Compression
 public import Wire
 
 /// One complete request, as the routes see it. Its memory belongs to the session and is valid only

@@ -1,5 +1,3 @@
-internal import Wire
-
 /// The body of a sign-up, or of a login with an e-mail address.
 public struct SignupRequest: Sendable {
     public enum Fault: Error, Equatable, Sendable {

@@ -1,5 +1,3 @@
-import Buffers
-import Invariant
 public import Keyspace
 public import Storage
 public import Wire

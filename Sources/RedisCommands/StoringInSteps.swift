@@ -2,7 +2,6 @@ import Buffers
 import Keyspace
 import Machine
 import Storage
-import Wire
 
 /// Large values that a command writes under another key: copies, and stored unions. A part is
 /// written in each step, because the log takes tens of milliseconds for all of a large value. The

@@ -1,5 +1,4 @@
 public import Keyspace
-import Wire
 
 /// Tells which records of one table a client may read or change right now. `Keyspace/Access.swift`
 /// decides; this type supplies the table's rules and the credential's topics. It is valid for one

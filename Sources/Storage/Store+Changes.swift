@@ -1,7 +1,6 @@
 import Identity
 import Journal
 public import Keyspace
-import Machine
 
 /// The path of a change: from the keyspace to the journal and the other outlets.
 extension Store {

@@ -1,6 +1,5 @@
 public import Keyspace
 import Machine
-import Wire
 
 /// A table that was cleared, but still has records to delete.
 public struct TableClearing {

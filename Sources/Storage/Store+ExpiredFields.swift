@@ -1,5 +1,4 @@
 public import Keyspace
-import Machine
 
 /// Removes the expired fields of hashes, a bounded number at a time.
 extension Store {

@@ -1,5 +1,3 @@
-internal import Wire
-
 extension ApplicationClaims {
     /// The claims of an application token that the command line creates.
     public struct Made: Sendable {

@@ -1,5 +1,4 @@
 internal import COpenSSL
-internal import Wire
 
 /// How a token is signed (RFC 7518 section 3.1). Anything else is refused, `none` above all.
 public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {

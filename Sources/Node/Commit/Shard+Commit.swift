@@ -2,7 +2,6 @@ import HTTPAPI
 import Storage
 import Buffers
 import Glibc
-import Identity
 import Journal
 import Keyspace
 import Machine

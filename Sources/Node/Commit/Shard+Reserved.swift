@@ -3,7 +3,6 @@ import Replication
 import Storage
 import Identity
 import Keyspace
-import Machine
 import Wire
 
 /// Writes the node's internal records. Like a user's record, each goes to the shard of its key.

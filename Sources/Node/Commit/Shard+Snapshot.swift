@@ -1,7 +1,5 @@
 import HTTPAPI
 import Storage
-import Journal
-import Machine
 import Synchronization
 import Wire
 

@@ -1,6 +1,5 @@
 import Accounts
 import HTTPAPI
-import Identity
 import Wire
 
 extension ErrorText {

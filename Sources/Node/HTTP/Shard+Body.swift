@@ -5,7 +5,6 @@ import Glibc
 import Identity
 import Keyspace
 import Machine
-import Synchronization
 import Wire
 
 /// Request bodies that arrive in several pieces. They have memory of their own, under one budget

@@ -3,7 +3,6 @@ import HTTPAPI
 import Storage
 import Identity
 import Keyspace
-import Machine
 import Wire
 
 /// The fast path of `/v1/kv`: GETs of short values on this shard, by a sender whose identity is

@@ -1,7 +1,6 @@
 import HTTPAPI
 import Storage
 import Keyspace
-import Machine
 import Synchronization
 import Wire
 

@@ -1,6 +1,5 @@
 import Glibc
 import HTTPAPI
-import Machine
 import Wire
 
 /// Routes for the project's own tests: replies of any size, streams, echoes, a crash. They exist

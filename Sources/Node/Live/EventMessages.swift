@@ -1,5 +1,4 @@
 import Keyspace
-import Machine
 
 extension Message {
     /// A topic gets or loses a subscription on the sending shard. The topic's bytes follow.

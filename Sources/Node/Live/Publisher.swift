@@ -1,7 +1,6 @@
 import Storage
 import Buffers
 import Keyspace
-import Machine
 import Wire
 
 /// This shard's own changes on their way to subscribers, on this shard or another.

@@ -2,7 +2,6 @@ import Accounts
 import Storage
 import Buffers
 import Keyspace
-import Machine
 import Wire
 
 /// Brings a subscription up to date: requests the missing data from the shards of its topic, and

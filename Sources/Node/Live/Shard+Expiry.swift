@@ -1,7 +1,5 @@
 import Accounts
-import Identity
 import Keyspace
-import Machine
 import RedisCommands
 import Storage
 

@@ -3,7 +3,6 @@ import Storage
 import Buffers
 import Keyspace
 import Machine
-import Wire
 
 /// Delivers events to this shard's subscribers, in order, in a bounded share of each turn.
 ///

@@ -1,4 +1,3 @@
-import Machine
 import Synchronization
 
 /// A shard's progress in a long drain.

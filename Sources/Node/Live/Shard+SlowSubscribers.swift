@@ -1,6 +1,4 @@
 import Keyspace
-import Machine
-import Wire
 
 /// Subscribers that read more slowly than events come: they skip events and get the newest state later.
 extension Shard {

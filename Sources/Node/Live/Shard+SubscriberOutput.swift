@@ -2,7 +2,6 @@ import Storage
 import Buffers
 import Glibc
 import Keyspace
-import Machine
 import Wire
 
 /// The output of a stream: a queue of parts of frames. Subscribers that get the same bytes share

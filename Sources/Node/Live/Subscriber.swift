@@ -1,6 +1,5 @@
 import Accounts
 import Keyspace
-import Machine
 
 /// A connection that subscribes: its topics, the last change it has received, and what is still to
 /// be sent to it. It is plain data, and an idle stream holds nothing else.

@@ -4,7 +4,6 @@ import Cluster
 import Glibc
 import Keyspace
 import Machine
-import Synchronization
 import Wire
 
 /// Requests for keys of other shards, and their answers.

@@ -1,6 +1,5 @@
 import Buffers
 import HTTPAPI
-import Machine
 import Wire
 
 /// Keeps pipelined replies in order when some of them come from other threads.

@@ -2,7 +2,6 @@ import Storage
 import Buffers
 import Compression
 import Keyspace
-import Machine
 
 /// A request to the shard that owns a key: a command and its conditions. Only that shard can check
 /// the conditions, because only there nothing changes between the check and the write.

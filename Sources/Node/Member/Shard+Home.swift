@@ -3,7 +3,6 @@ import Replication
 import Storage
 import Cluster
 import Keyspace
-import Machine
 import Synchronization
 import Wire
 

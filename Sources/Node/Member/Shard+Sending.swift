@@ -1,10 +1,7 @@
 import Replication
 import Storage
 import Cluster
-import Identity
-import Journal
 import Keyspace
-import Synchronization
 
 /// Passes the committed changes in the store's outbox to the cluster thread.
 extension Shard {

@@ -3,7 +3,6 @@ import Replication
 import Storage
 import Buffers
 import Keyspace
-import Machine
 import Wire
 
 /// Strong requests of HTTP and WebSocket, and the change of a table's consistency.

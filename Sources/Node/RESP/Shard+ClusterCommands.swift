@@ -1,5 +1,4 @@
 import Cluster
-import Machine
 import RedisCommands
 import Replication
 import Storage

@@ -3,7 +3,6 @@ import Keyspace
 import Machine
 import RedisCommands
 import Storage
-import Synchronization
 import Wire
 
 /// The RESP session of a connection: parses commands from its input and writes replies to its

@@ -1,6 +1,5 @@
 import Buffers
 import HTTP2
-import Machine
 import Wire
 
 /// Detects a connection's protocol and dispatches to it. This is the only place that knows all

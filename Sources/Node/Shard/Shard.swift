@@ -2,7 +2,6 @@ import Accounts
 import Buffers
 import Glibc
 import HTTPAPI
-import Identity
 import Keyspace
 import Machine
 import RedisCommands

@@ -1,9 +1,6 @@
 import Accounts
 import Storage
 import Keyspace
-import Machine
-import Options
-import Synchronization
 
 /// A shard while the files of earlier runs are read, and the moment when it takes over their
 /// records. Until then it replies that the node is loading.

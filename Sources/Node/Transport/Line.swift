@@ -1,6 +1,3 @@
-internal import Machine
-internal import Wire
-
 /// A connection to a client, as the rest of the node sees it: the number of its slot, and the slot
 /// itself.
 ///

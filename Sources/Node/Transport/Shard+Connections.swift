@@ -1,7 +1,6 @@
 import Glibc
 import Machine
 import Synchronization
-import Wire
 
 /// The life of a connection: given to a shard, opened, timed, ended by either side, closed.
 extension Shard {

@@ -3,7 +3,6 @@ import Buffers
 import Keyspace
 import Machine
 import Synchronization
-import Wire
 
 /// Handles the exhaustion of client memory.
 ///

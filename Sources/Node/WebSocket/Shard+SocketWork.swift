@@ -3,7 +3,6 @@ import HTTPAPI
 import Storage
 import Buffers
 import Keyspace
-import Machine
 import Wire
 
 /// The operations on `/ws`, and their answers, which may come in any order.

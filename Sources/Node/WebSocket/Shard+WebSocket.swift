@@ -4,7 +4,6 @@ import HTTPAPI
 import Identity
 import Keyspace
 import Machine
-import Synchronization
 import Wire
 
 /// A connection's life as a WebSocket: opened by a request, kept alive by pings, ended by a Close

@@ -1,6 +1,5 @@
 public import Machine
 public import Synchronization
-import Wire
 
 /// The 40 digits of the SHA-1 of a script's text, under which EVALSHA finds it.
 public struct ScriptName: Hashable, Sendable {

@@ -3,7 +3,6 @@ import HTTPAPI
 import Storage
 import Identity
 import Keyspace
-import Machine
 import Wire
 
 extension Shard {

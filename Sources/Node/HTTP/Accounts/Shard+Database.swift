@@ -2,7 +2,6 @@ import Accounts
 import HTTPAPI
 import Storage
 import Identity
-import Machine
 import Wire
 
 /// A shard's side of `DATABASE_URL`: it sends requests to the database's thread and takes the answers.

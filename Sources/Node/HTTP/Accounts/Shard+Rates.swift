@@ -4,7 +4,6 @@ import Storage
 import Glibc
 import Identity
 import Keyspace
-import Machine
 import Wire
 
 /// Enforces `--rate` before a request causes any other work.

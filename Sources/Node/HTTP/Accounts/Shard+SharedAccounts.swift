@@ -1,7 +1,6 @@
 import Accounts
 import HTTPAPI
 import Identity
-import Machine
 import Replication
 import Wire
 

@@ -3,7 +3,6 @@ import Glibc
 import HTTPAPI
 import Identity
 import Keyspace
-import Machine
 import Wire
 
 /// `POST /signup`, `/login` and `/token/refresh`: accounts with an e-mail address, and logins that

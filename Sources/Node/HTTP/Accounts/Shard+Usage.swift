@@ -3,7 +3,6 @@ import HTTPAPI
 import Storage
 import Identity
 import Keyspace
-import Machine
 import Wire
 
 /// `/usage`, `/usage/stats`, and the counts behind them. A user's history is an internal record.

@@ -1,6 +1,5 @@
 import CConsole
 import HTTPAPI
-import Machine
 import Wire
 
 /// Serves the pages and assets that are embedded in the binary: the files of `CConsole`.

@@ -2,7 +2,6 @@ import HTTPAPI
 import Storage
 import Buffers
 import Keyspace
-import Machine
 import Wire
 
 /// A request about many keys in progress. It works through its body a limited number of keys at a

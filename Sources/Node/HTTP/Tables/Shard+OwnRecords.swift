@@ -2,7 +2,6 @@ import HTTPAPI
 import Storage
 import Identity
 import Keyspace
-import Machine
 import Wire
 
 /// `/v1/kv`: keys and raw values in the user's private space.

@@ -2,7 +2,6 @@ import Accounts
 import HTTPAPI
 import Storage
 import Keyspace
-import Machine
 import Wire
 
 /// The table API for more than one key: lists, many keys at once, a table's settings.

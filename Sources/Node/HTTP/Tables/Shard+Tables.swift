@@ -4,9 +4,7 @@ import Storage
 import Buffers
 import Compression
 import Glibc
-import Identity
 import Keyspace
-import Machine
 import Wire
 
 /// The table API for one key: turns a request into work for the key's shard, and carries out that

@@ -1,6 +1,5 @@
 import Buffers
 import Keyspace
-import Wire
 
 /// Clients blocked in BLPOP, BZPOPMIN and similar commands, kept on the shard of their keys.
 ///

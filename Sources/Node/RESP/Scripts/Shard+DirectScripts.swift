@@ -1,7 +1,6 @@
 import Buffers
 import Journal
 import Keyspace
-import Machine
 import RedisCommands
 import Storage
 import Wire
