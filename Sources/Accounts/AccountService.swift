@@ -1,5 +1,4 @@
 import Storage
-import Glibc
 public import Identity
 public import Machine
 public import Options

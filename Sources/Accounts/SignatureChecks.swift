@@ -1,4 +1,3 @@
-import Glibc
 public import Identity
 public import Machine
 

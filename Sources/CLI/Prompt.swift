@@ -1,5 +1,3 @@
-import Glibc
-
 /// The prompt: reads lines with the editor and hands them to the session, until the user quits.
 struct Prompt {
     let terminal: Terminal

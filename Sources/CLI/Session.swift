@@ -1,4 +1,3 @@
-import Glibc
 import Wire
 
 /// A conversation with a server: connects when needed and again when it was lost, sends commands,

@@ -1,4 +1,3 @@
-import Glibc
 import Invariant
 
 /// The encoding of a list in its record's value: contiguous elements in one block, with spare room

@@ -1,6 +1,5 @@
 import Cluster
 import Engine
-import Glibc
 import Keyspace
 import Machine
 import Synchronization

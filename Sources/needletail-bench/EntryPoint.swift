@@ -1,5 +1,4 @@
 import Bench
-import Glibc
 
 /// Where the process begins, under the name that the package manager links as C's `main`.
 ///

@@ -1,7 +1,6 @@
 import Glibc
 import Identity
 import Machine
-import Synchronization
 import Testing
 
 @testable import Accounts

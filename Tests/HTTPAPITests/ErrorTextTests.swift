@@ -1,6 +1,5 @@
 import TestBytes
 import Testing
-import Wire
 
 @testable import HTTPAPI
 

@@ -1,6 +1,5 @@
 import TestClient
 import Testing
-import Wire
 
 /// Every rule of a table, for everybody who may ask, in every way that there is to a record. `sees` and
 /// `changes` say what is due; the node has no part in them.

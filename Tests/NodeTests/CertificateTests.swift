@@ -1,7 +1,6 @@
 import Machine
 import Foundation
 import Options
-import TLS
 import Testing
 
 @testable import Node

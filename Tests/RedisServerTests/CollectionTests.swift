@@ -1,7 +1,6 @@
 import Glibc
 import TestClient
 import Testing
-import Wire
 
 /// Hashes, sets and sorted sets as Redis clients use them, and as a browser sees them. What each command
 /// replies is compared with redis-server in Tests/System/differential.

@@ -1,7 +1,6 @@
 import Glibc
 import TestClient
 import Testing
-import Wire
 
 /// HEXPIRE and its like over time. Tests/System/differential compares their replies with those of Redis 7.4.
 @Suite("Fields of a hash with a time to live") struct FieldExpiryTests {

@@ -1,7 +1,6 @@
 import Glibc
 import TestClient
 import Testing
-import Wire
 
 /// What Redis clients wrote, after a kill.
 @Suite("Redis clients and a kill") struct RESPDurabilityTests {

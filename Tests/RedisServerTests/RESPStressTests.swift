@@ -1,7 +1,5 @@
-import Glibc
 import TestClient
 import Testing
-import Wire
 
 /// Clients that do everything at once, and leave in the middle of it.
 @Suite("Transactions under stress") struct RESPStressTests {

@@ -1,6 +1,5 @@
 import TestClient
 import Testing
-import Wire
 
 /// Hunting for anomalies: what nobody may ever see, with many clients trying.
 @Suite("Transactions over shards") struct RESPTransactionTests {

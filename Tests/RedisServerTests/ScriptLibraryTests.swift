@@ -1,6 +1,5 @@
 import TestClient
 import Testing
-import Wire
 
 /// The libraries of scripts: what each call answers, as Redis answers it.
 @Suite("Libraries of scripts") struct ScriptLibraryTests {

@@ -1,6 +1,5 @@
 import TestClient
 import Testing
-import Wire
 
 /// What a hostile script tries: each hole that Redis had to close in its copy of Lua, and some more.
 @Suite("Hostile scripts") struct ScriptSafetyTests {

@@ -1,4 +1,3 @@
-import Glibc
 import Invariant
 
 /// Edits of individual members of hashes, sets and sorted sets.

@@ -1,4 +1,3 @@
-import Glibc
 import Invariant
 
 /// One member of a hash, a set or a sorted set. Its bytes are valid as long as the collection is

@@ -1,4 +1,3 @@
-import Glibc
 import Invariant
 
 /// The topics that this shard's connections subscribe to, each with its subscriptions.

@@ -1,7 +1,6 @@
 import HTTPAPI
 import Storage
 import Buffers
-import Glibc
 import Journal
 import Keyspace
 import Machine

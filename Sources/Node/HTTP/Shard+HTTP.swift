@@ -1,7 +1,6 @@
 import Accounts
 import HTTPAPI
 import Storage
-import Glibc
 import Wire
 
 /// The HTTP/1.1 session of a connection: parses a request, sends it to its route, and writes the

@@ -1,6 +1,5 @@
 import Storage
 import Buffers
-import Glibc
 import Keyspace
 import Wire
 

@@ -1,7 +1,6 @@
 import Storage
 import Buffers
 import Cluster
-import Glibc
 import Keyspace
 import Machine
 import Wire

@@ -1,5 +1,4 @@
 import Buffers
-import Glibc
 import Keyspace
 import Machine
 import RedisCommands

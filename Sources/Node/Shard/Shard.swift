@@ -1,6 +1,5 @@
 import Accounts
 import Buffers
-import Glibc
 import HTTPAPI
 import Keyspace
 import Machine

@@ -1,6 +1,5 @@
 import Journal
 import Keyspace
-import Machine
 import RedisCommands
 import Storage
 import Wire

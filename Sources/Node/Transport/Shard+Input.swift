@@ -1,5 +1,4 @@
 import Buffers
-import Glibc
 import Machine
 
 /// Passes bytes from the driver to the protocol, and keeps what is not parsed yet.

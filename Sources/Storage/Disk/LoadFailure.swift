@@ -1,4 +1,3 @@
-import Glibc
 public import Journal
 import Machine
 

@@ -1,5 +1,3 @@
-import Glibc
-
 /// An incremental parser of RESP2 and RESP3 replies. Feed it the received bytes, then call `next`
 /// until it needs more.
 ///

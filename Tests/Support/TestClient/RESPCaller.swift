@@ -1,4 +1,3 @@
-import Glibc
 import Wire
 
 /// One connection that speaks RESP.

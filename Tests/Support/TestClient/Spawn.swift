@@ -1,5 +1,4 @@
 import Glibc
-import Synchronization
 
 /// The one thread that starts children.
 ///

@@ -1,5 +1,3 @@
-import Glibc
-
 /// A certificate for servers under test, made by `needletail cert` once for all tests.
 public enum TestCertificate {
     /// The folder with `cert.pem`, `key.pem`, `ca.pem`, `ca-key.pem` and `cert.p12`.

@@ -1,7 +1,6 @@
 import Accounts
 import HTTPAPI
 import Storage
-import Glibc
 import Identity
 import Keyspace
 import Wire

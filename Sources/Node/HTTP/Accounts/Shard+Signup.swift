@@ -1,5 +1,4 @@
 import Accounts
-import Glibc
 import HTTPAPI
 import Identity
 import Keyspace

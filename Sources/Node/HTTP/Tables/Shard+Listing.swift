@@ -3,7 +3,6 @@ import HTTPAPI
 import Storage
 import Buffers
 import Compression
-import Glibc
 import Keyspace
 import Machine
 import Wire

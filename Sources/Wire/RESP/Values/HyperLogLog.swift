@@ -1,5 +1,3 @@
-import Glibc
-
 /// Estimates the number of distinct elements, in Redis' byte format: a 16-byte head, then 16384
 /// registers. Each register holds the longest run of zeros in the hashes of its elements.
 ///
