@@ -28,22 +28,4 @@ public struct Members: Sendable {
     public func isAlive(_ origin: Origin, at now: Int64) -> Bool {
         origin == me || lastReceivedMs[origin].map { now - $0 <= silenceMaxMs } ?? false
     }
-
-    /// The living member with the highest score for this group. When one dies its groups go to
-    /// others, and no other group moves.
-    public func home(ofGroup group: UInt8, at now: Int64) -> Origin {
-        var best = me
-        for origin in lastReceivedMs.keys where isAlive(origin, at: now) {
-            if Members.score(group, origin) > Members.score(group, best) { best = origin }
-        }
-        return best
-    }
-
-    /// Unique for each pair of group and origin, because every mixing step is invertible.
-    private static func score(_ group: UInt8, _ origin: Origin) -> UInt64 {
-        var mixed = UInt64(group) << 8 | UInt64(origin)
-        mixed = (mixed ^ mixed >> 30) &* 0xBF58_476D_1CE4_E5B9
-        mixed = (mixed ^ mixed >> 27) &* 0x94D0_49BB_1331_11EB
-        return mixed ^ mixed >> 31
-    }
 }

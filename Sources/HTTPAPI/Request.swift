@@ -21,7 +21,6 @@ public import Wire
 
     @inlinable public var method: HTTPMethod { unsafe head.pointee.method }
     @inlinable public var target: HTTPRequestHead.TargetForm { unsafe head.pointee.target }
-    @inlinable var minorVersion: UInt8 { unsafe head.pointee.minorVersion }
     @inlinable public var keepAlive: Bool { unsafe head.pointee.keepAlive }
     /// What the reply needs to know about this request, if it is written later.
     @inlinable

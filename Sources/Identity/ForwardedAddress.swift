@@ -11,8 +11,6 @@ public struct TrustedProxies: Sendable {
         self.blocks = blocks
     }
 
-    public var isEmpty: Bool { blocks.isEmpty }
-
     public func contains(_ address: IPAddress) -> Bool {
         for block in blocks where block.contains(address) { return true }
         return false

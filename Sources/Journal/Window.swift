@@ -47,11 +47,6 @@ struct Window: ~Copyable {
         return unsafe UnsafeRawPointer(buffer) + (offset - start)
     }
 
-    /// How many of the bytes from an offset on are in memory already.
-    func held(_ offset: Int) -> Int {
-        offset >= start && offset < start + count ? start + count - offset : 0
-    }
-
     @inline(never)
     private mutating func fill(_ offset: Int, _ wanted: Int) throws(JournalFailure) -> Bool {
         if wanted > capacity {

@@ -39,17 +39,6 @@ extension Keyspace {
         case changed
     }
 
-    /// Advances the clock to a peer's stamp before its record is applied. Returns false if the
-    /// peer's clock is too far ahead.
-    public mutating func observe(_ stamp: Stamp, at now: Int64) -> Bool {
-        clock.observe(stamp, at: now)
-    }
-
-    /// Continues the log positions from where an earlier run stopped.
-    public mutating func resume(at position: CommitPosition) {
-        self.position = max(self.position, position)
-    }
-
     /// Advances the clock to a stamp from this node's past, so that no later stamp is smaller.
     public mutating func restore(_ stamp: Stamp) { clock.restore(stamp) }
 

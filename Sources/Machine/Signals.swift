@@ -18,13 +18,6 @@ public struct Signals: Sendable {
         return Signals()
     }
 
-    public func wait() -> Int32 {
-        var set = Self.ending
-        var signal: Int32 = 0
-        while unsafe sigwait(&set, &signal) != 0 {}
-        return signal
-    }
-
     /// Returns the signal that arrived within `timeoutMs`, or nil.
     public func wait(timeoutMs: UInt64) -> Int32? {
         var set = Self.ending

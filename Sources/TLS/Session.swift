@@ -190,9 +190,6 @@ import Invariant
     /// Whether the client resumed an earlier session.
     public var isResumed: Bool { unsafe SSL_session_reused(state.pointee.handle) == 1 }
 
-    /// The protocol version, such as `TLSv1.3`.
-    public var version: String { unsafe String(cString: SSL_get_version(state.pointee.handle)) }
-
     /// OpenSSL's reason for the failure, for the log.
     public var failure: String {
         guard let text = unsafe ERR_reason_error_string(state.pointee.reason) else {

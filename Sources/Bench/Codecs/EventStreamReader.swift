@@ -42,8 +42,6 @@ import Glibc
     /// The last input ended with CR, so a leading LF in the next input is part of that line ending.
     private var endedInReturn = false
 
-    var isAtRest: Bool { keptCount == 0 }
-
     /// Reads up to the end of one event. The bytes may be rearranged.
     mutating func next(_ bytes: UnsafeMutablePointer<UInt8>, _ count: Int) -> Step {
         guard count > 0 else { return unsafe Step(kind: .needMore, consumed: 0) }

@@ -57,9 +57,6 @@ struct ReplyStep {
     /// The head is read and the reply has not ended.
     var isInBody: Bool { phase != .head }
 
-    /// No byte of the next reply has arrived.
-    var isAtRest: Bool { phase == .head && kept == 0 }
-
     /// Whether the reply ends when the peer closes the connection, as a reply without a length
     /// does.
     var endsWithConnection: Bool { phase == .untilEnd }

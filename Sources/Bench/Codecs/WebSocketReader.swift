@@ -9,7 +9,6 @@ import Glibc
 @safe struct WebSocketReader {
     /// The same limit as for event streams. A longer message is a violation.
     static let messageBytesMax = 128 << 20
-    private static let headBytesMax = 10
     static let controlBytesMax = 125
 
     @safe struct Step {
@@ -38,8 +37,6 @@ import Glibc
     private var kept = Gathered()
     private var message = Gathered()
     private var isInMessage = false
-
-    var isAtRest: Bool { kept.count == 0 && !isInMessage }
 
     /// Reads up to the end of the next message or control frame. The bytes may be rearranged.
     mutating func next(_ bytes: UnsafeMutablePointer<UInt8>, _ count: Int) -> Step {

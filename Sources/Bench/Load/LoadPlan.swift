@@ -28,11 +28,3 @@ struct LoadPlan: Sendable {
     var timeoutNs: UInt64 = 5_000_000_000
     var drainNs: UInt64 = 2_000_000_000
 }
-
-extension InlineArray where Element == UInt64 {
-    var total: UInt64 {
-        var sum: UInt64 = 0
-        for place in indices { sum += self[place] }
-        return sum
-    }
-}

@@ -62,12 +62,6 @@ public struct Slab<Element: BitwiseCopyable>: ~Copyable {
         unsafe base + Int(number)
     }
 
-    /// One more than the highest slot number ever used. It bounds an iteration over all slots.
-    @inlinable public var reach: Int { untouched }
-
-    /// An upper bound on the memory in use, in bytes.
-    public var bytes: Int { capacity * MemoryLayout<Element>.stride }
-
     private mutating func grow() {
         let larger = min(capacity * 2, countMax)
         // For a large slab, the kernel remaps the pages instead of copying them.

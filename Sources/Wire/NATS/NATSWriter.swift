@@ -22,10 +22,6 @@ public enum NATSWriter {
         output += "SUB \(subject) \(number)\r\n".utf8
     }
 
-    public static func unsubscribe(_ number: Int, to output: inout [UInt8]) {
-        output += "UNSUB \(number)\r\n".utf8
-    }
-
     public static func publish(
         _ subject: String, replyTo: String? = nil, _ payload: [UInt8], to output: inout [UInt8]
     ) {

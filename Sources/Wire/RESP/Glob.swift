@@ -19,11 +19,6 @@ public enum Glob {
         return unsafe matchesBySliding(pattern, text, ignoringCase)
     }
 
-    /// Whether a pattern has no special characters, so that it matches exactly one key.
-    public static func isPlain(_ pattern: UnsafeRawBufferPointer) -> Bool {
-        unsafe plainCount(pattern) == pattern.count
-    }
-
     /// The length of the pattern's literal prefix. Every match begins with that prefix.
     public static func plainCount(_ pattern: UnsafeRawBufferPointer) -> Int {
         for place in 0..<pattern.count {

@@ -33,8 +33,6 @@ public struct WebSocketPart: Equatable, Sendable, BitwiseCopyable {
 public struct WebSocketReader: Sendable, BitwiseCopyable {
     /// A control frame's payload (RFC 6455 5.5).
     public static let controlBytesMax = 125
-    /// Two bytes, a length of up to eight, a mask of four.
-    public static let headBytesMax = 14
     /// The most bytes that the caller must keep after `needMore`.
     public static let unreadBytesMax = 2 + 4 + controlBytesMax
     /// A part is at most this long, so that no call takes long.
@@ -54,9 +52,6 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
     private var isFirstPart = false
 
     public init() {}
-
-    /// Whether a message has begun and not ended.
-    public var isInMessage: Bool { message != .none }
 
     /// Reads the next step from `bytes`, which begin where the last step ended. Unmasking is in
     /// place, so a part must be read only once. After `needMore` the bytes are unchanged.

@@ -62,7 +62,6 @@ struct WaitingClients {
     }
 
     var isEmpty: Bool { clients.isEmpty }
-    var count: Int { clients.count }
     var hasChanged: Bool { !changed.isEmpty }
     var hasLeaving: Bool { !leaving.isEmpty }
 
