@@ -10,7 +10,7 @@ import Invariant
 /// of its clients wants: it compares the bytes before it delivers.
 @safe
 public struct InterestIndex: ~Copyable {
-    struct Entry: BitwiseCopyable {
+    struct Entry: ChainLink {
         var next: UInt32
         var table: TableNumber
         var hash: UInt64
@@ -66,7 +66,7 @@ public struct InterestIndex: ~Copyable {
         let mark = topic.mark
         var number = find(topic.hash, topic.table, mark)
         if number == HashBuckets.none {
-            if buckets.mustGrow(entries.count + 1) { rebuild() }
+            if buckets.mustGrow(entries.count + 1) { buckets.grow(entries) }
             let bucket = buckets.bucket(topic.hash)
             guard
                 let new = entries.take(
@@ -121,7 +121,7 @@ public struct InterestIndex: ~Copyable {
 
     private mutating func forget(_ number: UInt32) {
         takeOutOfLeft(number)
-        unlink(number)
+        buckets.unlink(number, entries)
         let entry = unsafe entries.place(number).pointee
         if entry.mark != Topic.keyMark { prefixes.remove(entry.table, length: Int(entry.mark)) }
         entries.give(number)
@@ -224,38 +224,11 @@ public struct InterestIndex: ~Copyable {
         }
         return HashBuckets.none
     }
+}
 
-    private mutating func unlink(_ number: UInt32) {
-        let entry = unsafe entries.place(number)
-        let bucket = unsafe buckets.bucket(entry.pointee.hash)
-        var at = buckets.first(bucket)
-        if at == number { return buckets.setFirst(bucket, unsafe entry.pointee.next) }
-        while at != HashBuckets.none {
-            let before = unsafe entries.place(at)
-            at = unsafe before.pointee.next
-            if at == number {
-                unsafe before.pointee.next = entry.pointee.next
-                return
-            }
-        }
-        invariant(false, "a topic is missing in its bucket")
-    }
-
-    private mutating func rebuild() {
-        let old = unsafe buckets.grow()
-        for bucket in 0..<old.count {
-            var number = unsafe old[bucket]
-            while number != HashBuckets.none {
-                let entry = unsafe entries.place(number)
-                let next = unsafe entry.pointee.next
-                let place = unsafe buckets.bucket(entry.pointee.hash)
-                unsafe entry.pointee.next = buckets.first(place)
-                buckets.setFirst(place, number)
-                number = next
-            }
-        }
-        unsafe old.deallocate()
-    }
+protocol ChainLink: BitwiseCopyable {
+    var next: UInt32 { get set }
+    var hash: UInt64 { get }
 }
 
 /// The heads of hash chains whose links lie in a slab.
@@ -283,12 +256,38 @@ struct HashBuckets: ~Copyable {
 
     func mustGrow(_ count: Int) -> Bool { unsafe count > heads.count }
 
-    /// Doubles the table and returns the old heads. The caller reinserts their chains and frees the
-    /// old array.
-    mutating func grow() -> UnsafeMutableBufferPointer<UInt32> {
+    mutating func unlink(_ number: UInt32, _ entries: borrowing Slab<some ChainLink>) {
+        let entry = unsafe entries.place(number)
+        let bucket = unsafe self.bucket(entry.pointee.hash)
+        var at = first(bucket)
+        if at == number { return setFirst(bucket, unsafe entry.pointee.next) }
+        while at != Self.none {
+            let before = unsafe entries.place(at)
+            at = unsafe before.pointee.next
+            if at == number {
+                unsafe before.pointee.next = entry.pointee.next
+                return
+            }
+        }
+        invariant(false, "a topic is missing in its bucket")
+    }
+
+    /// Doubles the table, and moves each link to its new chain.
+    mutating func grow(_ entries: borrowing Slab<some ChainLink>) {
         let old = unsafe heads
         unsafe heads = .allocate(capacity: old.count * 2)
         unsafe heads.initialize(repeating: Self.none)
-        return unsafe old
+        for bucket in 0..<old.count {
+            var number = unsafe old[bucket]
+            while number != Self.none {
+                let entry = unsafe entries.place(number)
+                let next = unsafe entry.pointee.next
+                let place = unsafe self.bucket(entry.pointee.hash)
+                unsafe entry.pointee.next = first(place)
+                setFirst(place, number)
+                number = next
+            }
+        }
+        unsafe old.deallocate()
     }
 }

@@ -6,7 +6,7 @@ import Invariant
 /// and an idle listener costs a topic and a subscription.
 @safe
 public struct TopicIndex: ~Copyable {
-    @safe struct Entry: BitwiseCopyable {
+    @safe struct Entry: ChainLink {
         /// The topic's bytes, or a pointer to them if they do not fit. One allocation per topic
         /// would keep the heap from shrinking after many clients have left.
         var text: InlineArray<3, UInt64> = [0, 0, 0]
@@ -99,7 +99,7 @@ public struct TopicIndex: ~Copyable {
         var place = unsafe find(topic.hash, topic.table, mark, topic.bytes)
         if place == Self.none {
             guard subscriptions.count < subscriptions.countMax else { return nil }
-            if buckets.mustGrow(entries.count + 1) { rebuild() }
+            if buckets.mustGrow(entries.count + 1) { buckets.grow(entries) }
             let bucket = buckets.bucket(topic.hash)
             let entry = Entry(topic, next: buckets.first(bucket))
             guard let new = entries.take(entry) else {
@@ -171,7 +171,7 @@ public struct TopicIndex: ~Copyable {
         subscriptions.give(number)
         unsafe entry.pointee.count -= 1
         guard unsafe entry.pointee.count == 0 else { return }
-        unlink(place)
+        buckets.unlink(place, entries)
         if unsafe entry.pointee.mark != Topic.keyMark {
             unsafe prefixes.remove(entry.pointee.table, length: Int(entry.pointee.byteCount))
         }
@@ -245,37 +245,5 @@ public struct TopicIndex: ~Copyable {
             number = unsafe entry.pointee.next
         }
         return HashBuckets.none
-    }
-
-    private mutating func unlink(_ number: UInt32) {
-        let entry = unsafe entries.place(number)
-        let bucket = unsafe buckets.bucket(entry.pointee.hash)
-        var at = buckets.first(bucket)
-        if at == number { return buckets.setFirst(bucket, unsafe entry.pointee.next) }
-        while at != HashBuckets.none {
-            let before = unsafe entries.place(at)
-            at = unsafe before.pointee.next
-            if at == number {
-                unsafe before.pointee.next = entry.pointee.next
-                return
-            }
-        }
-        invariant(false, "a topic is missing in its bucket")
-    }
-
-    private mutating func rebuild() {
-        let old = unsafe buckets.grow()
-        for bucket in 0..<old.count {
-            var number = unsafe old[bucket]
-            while number != HashBuckets.none {
-                let entry = unsafe entries.place(number)
-                let next = unsafe entry.pointee.next
-                let place = unsafe buckets.bucket(entry.pointee.hash)
-                unsafe entry.pointee.next = buckets.first(place)
-                buckets.setFirst(place, number)
-                number = next
-            }
-        }
-        unsafe old.deallocate()
     }
 }
