@@ -25,12 +25,6 @@ public struct EventualTrial {
         }
     }
 
-    public struct Finding: Error, CustomStringConvertible {
-        public var seed: UInt64
-        public var what: String
-        public var description: String { "seed \(seed): \(what)" }
-    }
-
     private struct Node {
         var origin: Origin
         var records = SimulatedRecords()

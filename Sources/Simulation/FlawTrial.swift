@@ -3,7 +3,7 @@ public import Cluster
 extension Flaw {
     /// Runs the trial that has to notice this flaw. Without `isPlanted`, the same storm runs with
     /// all rules in place.
-    public func runTrial(seed: UInt64, isPlanted: Bool = true) throws(EventualTrial.Finding) {
+    public func runTrial(seed: UInt64, isPlanted: Bool = true) throws(Finding) {
         let flaw = isPlanted ? self : nil
         switch self {
         case .pointerMovesEarly, .gapIgnored, .lostTailIgnored, .tombstonesDropEarly, .stampsReused,

@@ -6,8 +6,6 @@ public import Cluster
 /// Two nodes must never be able to write at once. After the faults, each node must get the home,
 /// and each job that a majority confirmed must be in the queue or have been popped.
 public struct HomeTrial {
-    public typealias Finding = EventualTrial.Finding
-
     public struct Counts: Sendable {
         public var writes = 0
         public var confirmed = 0

@@ -61,14 +61,14 @@ struct JournalRun {
 
     // MARK: Fault injection
 
-    mutating func storm(_ trial: inout JournalTrial) throws(JournalTrial.Finding) -> End {
+    mutating func storm(_ trial: inout JournalTrial) throws(Finding) -> End {
         state = model.base
         let steps = 20 + trial.random.below(300)
         do {
             for _ in 0..<steps { try step(&trial) }
             try drain(&trial)
             return .drained
-        } catch let finding as JournalTrial.Finding {
+        } catch let finding as Finding {
             throw finding
         } catch {
             return trial.outage.isOver ? .cut : .failed

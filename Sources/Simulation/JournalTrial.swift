@@ -50,13 +50,6 @@ public struct JournalTrial {
         }
     }
 
-    /// A failure that a trial has found.
-    public struct Finding: Error, CustomStringConvertible {
-        public var seed: UInt64
-        public var what: String
-        public var description: String { "seed \(seed): \(what)" }
-    }
-
     /// The run has ended: the power failed, the process was killed, or a disk call failed
     /// permanently.
     struct Over: Error {}

@@ -109,7 +109,7 @@ public struct StrongTrial {
 
     public static func run(
         seed: UInt64, flaw: Flaw? = nil
-    ) throws(EventualTrial.Finding) -> Counts {
+    ) throws(Finding) -> Counts {
         var trial = StrongTrial(seed: seed, flaw: flaw)
         for _ in 0..<50 + trial.random.below(400) { trial.step() }
         try trial.mend()
@@ -328,7 +328,7 @@ public struct StrongTrial {
 
     // MARK: Final checks
 
-    private mutating func mend() throws(EventualTrial.Finding) {
+    private mutating func mend() throws(Finding) {
         isMended = true
         for index in nodes.indices {
             nodes[index].isCut = false
@@ -356,7 +356,7 @@ public struct StrongTrial {
         throw finding("a read was never answered")
     }
 
-    private func compare() throws(EventualTrial.Finding) {
+    private func compare() throws(Finding) {
         let lists = nodes[0].disk.lists
         for node in nodes where node.disk.lists != lists {
             throw finding("two nodes have different records")
@@ -384,7 +384,7 @@ public struct StrongTrial {
         }
     }
 
-    private func finding(_ what: String) -> EventualTrial.Finding {
-        EventualTrial.Finding(seed: seed, what: "strong: " + what)
+    private func finding(_ what: String) -> Finding {
+        Finding(seed: seed, what: "strong: " + what)
     }
 }

@@ -21,7 +21,7 @@ import Testing
     @Test(arguments: Flaw.allCases)
     func `are noticed, and the same storm ends well with them`(_ flaw: Flaw) throws {
         let seed = try #require(Self.seeds[flaw])
-        #expect(throws: EventualTrial.Finding.self) { try flaw.runTrial(seed: seed) }
+        #expect(throws: Finding.self) { try flaw.runTrial(seed: seed) }
         try flaw.runTrial(seed: seed, isPlanted: false)
     }
 }

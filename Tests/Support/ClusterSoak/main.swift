@@ -11,9 +11,9 @@ let seeds = arguments.first.flatMap { UInt64($0) } ?? 100_000
 let first = arguments.dropFirst().first.flatMap { UInt64($0) } ?? 0
 let named = arguments.dropFirst(2).first
 
-func firstFinding(_ flaw: Flaw) -> EventualTrial.Finding? {
+func firstFinding(_ flaw: Flaw) -> Finding? {
     for seed in first..<first + seeds {
-        do throws(EventualTrial.Finding) {
+        do throws(Finding) {
             try flaw.runTrial(seed: seed)
         } catch { return error }
     }
@@ -37,7 +37,7 @@ var home = HomeTrial.Counts()
 let tell: ((String) -> Void)? = seeds == 1 ? { print($0) } : nil
 var found = 0
 for seed in first..<first + seeds {
-    do throws(EventualTrial.Finding) {
+    do throws(Finding) {
         // A storm over the home takes far longer than the others.
         if named != nil || seeds == 1 || seed % 20 == 0 {
             home.add(try HomeTrial.run(seed: seed, tell: tell))

@@ -10,7 +10,7 @@ let first = arguments.dropFirst().first ?? 0
 var counts = JournalTrial.Counts()
 var found = 0
 for seed in first..<first + seeds {
-    do throws(JournalTrial.Finding) {
+    do throws(Finding) {
         counts.add(try JournalTrial.run(seed: UInt64(seed)))
     } catch {
         print(error)
