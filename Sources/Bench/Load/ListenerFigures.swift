@@ -3,7 +3,7 @@ import Synchronization
 
 /// The counters of one listening thread. Other threads read only `progress` until this thread has
 /// ended.
-@safe struct ListenerFigures: ~Copyable {
+@safe struct ListenerFigures: ~Copyable, LoadFigures {
     /// Latency from an event's scheduled write until we read it, and until its last byte reached
     /// this machine's TCP stack. The difference is the delay that the generator added.
     var delivery = Histogram()
@@ -68,6 +68,7 @@ import Synchronization
     let lastKernelNs = unsafe EventLog.zeroed(EventLog.eventsMax, of: UInt32.self)
 
     let progress = Atomic<UInt64>(0)
+    var progressSoFar: UInt64 { progress.load(ordering: .relaxed) }
 
     /// Latencies of events are kept in units of 64 ns, so that 32 bits hold four and a half minutes.
     static let lastUnitNs: UInt64 = 64

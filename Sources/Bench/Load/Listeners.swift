@@ -1,12 +1,9 @@
 import Machine
-import Synchronization
 
 /// Starts the listening threads and collects their figures.
-@safe struct Listeners: ~Copyable {
-    let count: Int
-    let figures: UnsafeMutablePointer<ListenerFigures>
-    private var threads: [ThreadHandle] = []
+typealias Listeners = LoadThreads<ListenerFigures>
 
+extension Listeners {
     static func start(
         plans: [ListenerLoop.Plan], peer: Peer, log: EventLog?, request: SubscriptionText,
         cpus: [Int], control: UnsafeMutablePointer<RunControl>
@@ -21,37 +18,6 @@ import Synchronization
                 ThreadHandle(try Thread.start(name: "listener \(place)") { start.run() }))
         }
         return listeners
-    }
-
-    private init(count: Int) {
-        self.count = count
-        unsafe figures = .allocate(capacity: count)
-        for place in 0..<count { unsafe (figures + place).initialize(to: ListenerFigures()) }
-    }
-
-    deinit {
-        unsafe figures.deinitialize(count: count)
-        unsafe figures.deallocate()
-    }
-
-    var progress: UInt64 {
-        var sum: UInt64 = 0
-        for place in 0..<count {
-            sum += unsafe figures[place].progress.load(ordering: .relaxed)
-        }
-        return sum
-    }
-
-    mutating func join() {
-        for thread in threads { thread.join() }
-        threads = []
-    }
-
-    var failure: String? {
-        for place in 0..<count {
-            if let failure = unsafe figures[place].failure { return failure }
-        }
-        return nil
     }
 
     /// Streams answered with 200, once all threads are ready.

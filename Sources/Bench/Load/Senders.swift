@@ -1,7 +1,6 @@
 import CMachine
 import Glibc
 import Machine
-import Synchronization
 
 /// The kind of driver is chosen once per run. Each thread then makes its own driver with this.
 struct DriverMaker: Sendable {
@@ -90,11 +89,9 @@ struct RequestTexts: Sendable {
 }
 
 /// Starts the sending threads and collects their figures.
-@safe struct Senders: ~Copyable {
-    let count: Int
-    let figures: UnsafeMutablePointer<ThreadFigures>
-    private var threads: [ThreadHandle] = []
+typealias Senders = LoadThreads<ThreadFigures>
 
+extension Senders {
     /// Starts a thread for each plan. They connect, report ready, and wait for the control's start.
     static func start(
         plans: [LoadPlan], texts: RequestTexts, peer: Peer, maker: DriverMaker, events: EventLog?,
@@ -110,39 +107,6 @@ struct RequestTexts: Sendable {
                 ThreadHandle(try Thread.start(name: "sender \(place)") { start.run() }))
         }
         return senders
-    }
-
-    private init(count: Int) {
-        self.count = count
-        unsafe figures = .allocate(capacity: count)
-        for place in 0..<count { unsafe (figures + place).initialize(to: ThreadFigures()) }
-    }
-
-    deinit {
-        unsafe figures.deinitialize(count: count)
-        unsafe figures.deallocate()
-    }
-
-    /// Replies counted so far.
-    var progress: UInt64 {
-        var sum: UInt64 = 0
-        for place in 0..<count {
-            sum += unsafe figures[place].progress.load(ordering: .relaxed)
-        }
-        return sum
-    }
-
-    /// Waits until all threads have ended.
-    mutating func join() {
-        for thread in threads { thread.join() }
-        threads = []
-    }
-
-    var failure: String? {
-        for place in 0..<count {
-            if let failure = unsafe figures[place].failure { return failure }
-        }
-        return nil
     }
 
     /// The combined counters of all threads. Call this after `join`.

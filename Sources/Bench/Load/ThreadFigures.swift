@@ -2,7 +2,7 @@ import Synchronization
 
 /// The counters of one sending thread. The main thread reads only `progress` until this thread has
 /// ended.
-struct ThreadFigures: ~Copyable {
+struct ThreadFigures: ~Copyable, LoadFigures {
     /// Latency from the scheduled send time to the reply, for requests scheduled in the measured
     /// period.
     var reads = Histogram()
@@ -38,6 +38,7 @@ struct ThreadFigures: ~Copyable {
     var failure: String? = nil
 
     let progress = Atomic<UInt64>(0)
+    var progressSoFar: UInt64 { progress.load(ordering: .relaxed) }
 
     mutating func merge(_ other: borrowing ThreadFigures) {
         reads.merge(other.reads)
