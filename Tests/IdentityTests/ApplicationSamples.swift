@@ -2,15 +2,7 @@
 /// Supabase put into theirs.
 enum ApplicationSamples {
     static let publicKeys = """
-        -----BEGIN PUBLIC KEY-----
-        MIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEA2vOivxEESS28/3NFNNjf
-        4/jKn9HeIAcjm3/gAUXADekdadJ4Q5SOxnnv7kySD5k0iSB7+9DcF2HE8rLCzxOn
-        stt6eT8Atm3dFQ5so00fbcsWoIBZcDFg8r6ZnJ4GDVTHw93WNJW7WdyerutJvn7G
-        pc5lI/W4baUA6yc5vz1XCWEBecHPtUR6aB2ExKsHR2sUmSrp1a5lt4/qNoEVsGjG
-        hZRRoraZRSAtx5Rz5NQSMfAMu0tgwvqkkzI9M8SJZmMdp41UtEJAKl2EOLNQqIZ1
-        jFxOq9AtnuvvDsthLBGP4qmXSSf5CqccHVycqEx+3Zk/pMUDVxtnBzQlExR42M/i
-        TQIDAQAB
-        -----END PUBLIC KEY-----
+        \(rsaKey)
         -----BEGIN PUBLIC KEY-----
         MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEbAWODoO6VEUQXfxRwNzL2pOLZbek
         G34yzx1Iy97DisgXPkg341Bh6BQeEWklErieOSNBibkBl3dWej3ZyzVGbA==

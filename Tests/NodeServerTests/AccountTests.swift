@@ -137,8 +137,7 @@ import Testing
             }
             for client in people { expect(200, try client.reply(withinMs: 30_000)) }
             for program in programs { #expect(RESPCaller.text(try program.hear()) == "OK") }
-            server.signal(SIGKILL)
-            #expect(server.waitForExit() == .signal(SIGKILL))
+            server.crash()
         }
     }
 

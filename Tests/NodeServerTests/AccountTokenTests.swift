@@ -121,12 +121,10 @@ import Testing
         let secret = "JWT_SECRET=the operator's key, of more than 32 bytes"
         let first = try shape.start(directory: base + "/data", environment: [secret])
         let token = try first.token("alice", "secret")
-        first.signal(SIGTERM)
-        #expect(first.waitForExit() == .code(0))
+        first.drain()
         let second = try shape.start(directory: base + "/data", environment: [secret])
         expect(201, try Caller(try second.connect(), token).put("/t/key/k", "1"))
-        second.signal(SIGTERM)
-        #expect(second.waitForExit() == .code(0))
+        second.drain()
         let third = try shape.start(
             directory: base + "/data",
             environment: ["JWT_SECRET=another key, of more than 32 bytes"])
@@ -142,8 +140,7 @@ import Testing
         for name in entries(of: first.directory) {
             #expect((permissions(first.directory + "/" + name) ?? 0o777) & 0o077 == 0, "\(name)")
         }
-        first.signal(SIGTERM)
-        #expect(first.waitForExit() == .code(0))
+        first.drain()
         let second = try shape.start(directory: base + "/data")
         expect(201, try Caller(try second.connect(), token).put("/t/key/k", "1"))
         let elsewhere = try shape.start()

@@ -4,13 +4,6 @@ import Testing
 
 /// `needletail check DIR`, as an operator uses it.
 @Suite("Checking a directory") struct CheckTests {
-    private final class Home {
-        let path: String
-        init() throws { path = try Server.temporaryDirectory() }
-        deinit { Server.removeTree(path) }
-        var data: String { path + "/data" }
-    }
-
     private func check(_ words: String...) throws -> (exit: Exit, output: String, error: String) {
         let ended = try Server.run(["check"] + words)
         return (ended.exit, ended.output, ended.logLines.last ?? "")
@@ -22,8 +15,7 @@ import Testing
         let node = try shape.start(["--fsync", "always"], directory: home.data)
         let alice = Caller(try node.connect(), try node.token("alice", "alice's secret"))
         for number in 0..<20 { expect(201, try alice.put("/t/key/k\(number)", "\(number)")) }
-        node.signal(SIGKILL)
-        #expect(node.waitForExit() == .signal(SIGKILL))
+        node.crash()
     }
 
     @Test func `a sound directory is called sound, and left as it is`() throws {
@@ -48,8 +40,7 @@ import Testing
         let node = try Server.start(directory: data)
         let alice = Caller(try node.connect(), try node.token("alice", "hers"))
         expect(201, try alice.put("/t/key/k", "1"))
-        node.signal(SIGTERM)
-        #expect(node.waitForExit() == .code(0))
+        node.drain()
         let lines = try #require(documentation("reference/durability.md")).split(separator: "\n")
         let line = try #require(lines.first { $0.hasPrefix("cp -a /var/lib/needletail") })
         let command = line.replacing("/var/lib", with: home.path)

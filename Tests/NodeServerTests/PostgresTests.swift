@@ -36,8 +36,7 @@ import Testing
 
         let alone = try Server.start()
         _ = try alone.token("ada", "a secret")
-        alone.signal(SIGTERM)
-        #expect(alone.waitForExit() == .code(0))
+        alone.drain()
         #expect(try complaint(url, directory: alone.directory).contains("of its own"))
         withExtendedLifetime(alone) {}
         try postgres.ask("INSERT INTO needletail.migrations VALUES (1000)", in: url)
@@ -64,8 +63,7 @@ import Testing
         expect(200, try ada.program(one).put("k", "v"))
         #expect(try ada.caller(two).delete("/apikeys/\(ada.keyID)").status == 204)
         #expect(try becomes { try Caller(try one.connect(), ada.key).get("/usage").status == 401 })
-        one.signal(SIGTERM)
-        #expect(one.waitForExit() == .code(0))
+        one.drain()
         #expect(try ada.requests(two) == 2)
 
         expect(
@@ -119,8 +117,7 @@ import Testing
         #expect(becomes(withinMs: 60_000) { server.log.contains("usage not saved") })
         #expect(try ada.caller(server).delete("/apikeys/\(ada.keyID)").status == 204)
         try postgres.ask("ALTER TABLE needletail.usage DROP CONSTRAINT no", in: url)
-        server.signal(SIGTERM)
-        #expect(server.waitForExit() == .code(0))
+        server.drain()
         let bill = """
             SELECT name, sum(reads + writes + deletes) FROM needletail.usage
             JOIN needletail.accounts ON id = user_id WHERE period = 'day' GROUP BY name
@@ -217,8 +214,7 @@ import Testing
         #expect(Set(statuses[2]).subtracting([503]) == [201])
         #expect(Set(statuses[0] + statuses[1]) == [200])
         #expect(server.logLines.count { $0.contains("database away") } == 2, "\(server.log)")
-        server.signal(SIGTERM)
-        #expect(server.waitForExit() == .code(0))
+        server.drain()
 
         // This node has nothing but the database.
         let fresh = try Self.start(url)

@@ -17,8 +17,7 @@ import Testing
         expect(201, try ada.caller(first).put("/t/key/b", "1"))
         #expect(try ada.redis(first).ask("MSET", "c", "1", "d", "1", "e", "1").hasPrefix("-OOM"))
         #expect(try ada.redis(first).ask("MSET", "x", "1", "y", "1") == "OK")
-        first.signal(SIGKILL)
-        #expect(first.waitForExit() == .signal(SIGKILL))
+        first.crash()
 
         let server = try shape.start(options, directory: first.directory)
         let (caller, program, redis) = (

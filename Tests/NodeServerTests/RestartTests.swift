@@ -4,27 +4,6 @@ import Testing
 
 /// What a node knows after it was ended in the middle of everything.
 @Suite("Restarts") struct RestartTests {
-    /// A directory that lives as long as the test.
-    private final class Home {
-        let path: String
-        init() throws { path = try Server.temporaryDirectory() }
-        deinit { Server.removeTree(path) }
-        var data: String { path + "/data" }
-
-        /// The journal's files.
-        var logs: [String] { entries(of: data + "/journal").sorted() }
-    }
-
-    private func kill(_ server: Server) {
-        server.signal(SIGKILL)
-        #expect(server.waitForExit() == .signal(SIGKILL))
-    }
-
-    private func drain(_ server: Server) {
-        server.signal(SIGTERM)
-        #expect(server.waitForExit() == .code(0))
-    }
-
     @Test(arguments: NodeShape.allCases, ["always", "everysec", "no"])
     func `what was acknowledged is there after a kill`(
         _ shape: NodeShape, _ policy: String
@@ -40,7 +19,7 @@ import Testing
         expect(201, try alice.put("/t/key/k7", "\"seven\""))
         expect(200, try alice.delete("/t/key/k8"))
         expect(200, try alice.post("/t/store", "{\"many\":1,\"more\":2}"))
-        kill(first)
+        first.crash()
 
         let second = try shape.start(options, directory: home.data)
         let again = Caller(try second.connect(), token)
@@ -51,7 +30,7 @@ import Testing
         expect(404, try again.get("/t/key/k8"))
         // A deleted key's versions go on.
         expectRecord(try again.put("/t/key/k8", "1"), "1", version: 3)
-        kill(second)
+        second.crash()
     }
 
     @Test(arguments: NodeShape.allCases)
@@ -63,12 +42,12 @@ import Testing
         let alice = Caller(try first.connect(), try first.token("alice", "alice's secret"))
         let large = "\"" + String(repeating: "x", count: 400_000) + "\""
         for number in 0..<8 { expect(201, try alice.put("/t/key/k\(number)", large)) }
-        kill(first)
+        first.crash()
         let second = try shape.start(directory: home.data)
         for number in 0..<8 {
             expectRecord(try second.ask("GET", "/t/key/k\(number)"), large, version: 1)
         }
-        kill(second)
+        second.crash()
     }
 
     @Test(arguments: [("24MiB", 2), ("24MiB", 1), ("24MiB", 3), ("12MiB", 2)])
@@ -95,7 +74,7 @@ import Testing
                 sizes[name] = isList ? Int(reply) : size
             }
         }
-        kill(first)
+        first.crash()
         let second = try NodeShape(io: .epoll, shards: shards).start(
             ["--max-memory", memory], directory: home.data)
         let again = try RESPCaller(second)
@@ -109,7 +88,7 @@ import Testing
         }
         for name in sizes.keys { #expect(try again.ask("DEL", name) == "1") }
         #expect(becomes { (try? again.ask("SET", "new", "1")) == "OK" })
-        kill(second)
+        second.crash()
     }
 
     @Test func `the choice of keyspace notifications outlives a restart, and the option rules`()
@@ -124,10 +103,10 @@ import Testing
         #expect(try chosen(first) == "[notify-keyspace-events ]")
         #expect(
             try RESPCaller(first).ask("CONFIG", "SET", "notify-keyspace-events", "AKE") == "OK")
-        drain(first)
+        first.drain()
         let second = try shape.start(directory: home.data)
         #expect(try chosen(second) == "[notify-keyspace-events AKE]")
-        drain(second)
+        second.drain()
         let third = try shape.start(
             ["--notify-keyspace-events", "Enl"], directory: home.data)
         #expect(try chosen(third) == "[notify-keyspace-events lEn]")
@@ -141,7 +120,7 @@ import Testing
                 RESPCaller.text(try listener.hear())
                     == "[pmessage __key* __keyevent@0__:\(event) list]")
         }
-        drain(third)
+        third.drain()
     }
 
     @Test(arguments: NodeShape.few)
@@ -150,7 +129,7 @@ import Testing
         let first = try shape.start(directory: home.data)
         let token = try first.token("alice", "alice's secret")
         expect(201, try Caller(first.connect(), token).put("/t/key/k", "1"))
-        kill(first)
+        first.crash()
         let second = try shape.start(directory: home.data)
         expect(401, try second.login("alice", "another secret"))
         let newToken = try second.token("alice", "alice's secret")
@@ -159,7 +138,7 @@ import Testing
             owner: "alice")
         let bob = try second.token("bob", "bob's secret")
         expect(401, try Caller(second.connect(), bob).put("/t/key/k", "3"))
-        drain(second)
+        second.drain()
     }
 
     @Test(arguments: NodeShape.few)
@@ -174,10 +153,10 @@ import Testing
         expectRecord(
             try Caller(first.connect(), token).put("/t/key/k", "1"), "1", owner: "carol")
         // The name is written beside the record, and nobody waits for it.
-        drain(first)
+        first.drain()
         let second = try shape.start(directory: home.data, environment: [key])
         expectRecord(try second.ask("GET", "/t/key/k"), "1", owner: "carol")
-        drain(second)
+        second.drain()
     }
 
     @Test(arguments: NodeShape.few)
@@ -188,11 +167,11 @@ import Testing
         let admin = Caller(try first.connect(), try first.token("admin", "the operator's"))
         expect(200, try admin.say("PUT", "/secrets", "{\"read\":\"owner\"}"))
         expect(201, try admin.put("/secrets/key/k", "1"))
-        kill(first)
+        first.crash()
         let second = try shape.start(directory: home.data, environment: environment)
         expect(401, try second.ask("GET", "/secrets/key/k"))
         #expect(try second.ask("GET", "/secrets").json?["read"]?.string == "owner")
-        drain(second)
+        second.drain()
     }
 
     @Test func `a node that evicts forgets no user and opens no closed table`() throws {
@@ -211,11 +190,11 @@ import Testing
             #expect(try redis.ask(["MSET"] + pairs) == "OK")
         }
         #expect(try redis.ask("EXISTS", "k0") == "0")
-        kill(first)
+        first.crash()
         let second = try shape.start(options, directory: home.data, environment: environment)
         expect(401, try second.login("alice", "another secret"))
         #expect(try second.ask("GET", "/secrets").json?["read"]?.string == "owner")
-        drain(second)
+        second.drain()
     }
 
     @Test(arguments: IODriver.allCases)
@@ -234,7 +213,7 @@ import Testing
                 }
                 expect(201, try alice.put("/t/key/k\(number)", "\(round)"))
             }
-            if round % 2 == 0 { kill(server) } else { drain(server) }
+            if round % 2 == 0 { server.crash() } else { server.drain() }
         }
     }
 
@@ -246,14 +225,14 @@ import Testing
         expect(201, try alice.put("/t/key/brief?ttl=1", "1"))
         expect(201, try alice.put("/t/key/long?ttl=1h", "1"))
         let before = try alice.get("/t/key/long").json?["expires_at"]?.int
-        kill(first)
+        first.crash()
         let written = wallClockMs()
         while wallClockMs() < written + 1100 { usleep(20_000) }
         let second = try shape.start(directory: home.data)
         expect(404, try second.ask("GET", "/t/key/brief"))
         #expect(try second.ask("GET", "/t/key/long").json?["expires_at"]?.int == before)
         #expect(before != nil)
-        drain(second)
+        second.drain()
     }
 
     @Test func `a drain leaves a small directory, and nothing to cut`() throws {
@@ -262,13 +241,13 @@ import Testing
         let first = try shape.start(directory: home.data)
         let token = try first.token("alice", "alice's secret")
         expect(201, try Caller(first.connect(), token).put("/t/key/k", "1"))
-        drain(first)
+        first.drain()
         #expect(home.logs.count == 1)
         let size = fileSize("\(home.data)/journal/\(home.logs[0])")
         #expect(size > 0 && size < 4096)
         let second = try shape.start(directory: home.data)
         #expect(!second.log.contains("torn"))
-        drain(second)
+        second.drain()
     }
 
     @Test(arguments: NodeShape.few)
@@ -293,7 +272,7 @@ import Testing
         #expect(before.isDisjoint(with: home.logs))
         expect(201, try admin.put("/t/key/k8", "\"later\""))
         expect(200, try admin.delete("/t/key/k9"))
-        kill(first)
+        first.crash()
 
         let second = try shape.start(directory: home.data, environment: environment)
         let again = Caller(try second.connect(), try second.token("admin", "the operator's"))
@@ -303,7 +282,7 @@ import Testing
         expect(404, try again.get("/t/key/k7"))
         expectRecord(try again.put("/t/key/k7", "1"), "1", version: 3)
         expect(200, try second.login("alice", "alice's secret"))
-        drain(second)
+        second.drain()
     }
 
     /// A shard that had walked its records took turn after turn, a whole CPU, until others had
@@ -333,11 +312,11 @@ import Testing
         let value = "\"" + String(repeating: "x", count: 30_000) + "\""
         for number in 0..<60 { expect(201, try alice.put("/t/key/k\(number % 20)", value)) }
         #expect(becomes { first.log.contains("info snapshot") })
-        kill(first)
+        first.crash()
         let second = try shape.start(directory: home.data)
         let again = try second.connect()
         for number in 0..<20 { expect(200, try again.ask("GET", "/t/key/k\(number)")) }
-        drain(second)
+        second.drain()
     }
 
     @Test(arguments: NodeShape.few)
@@ -368,7 +347,7 @@ import Testing
         }
         #expect(becomes { (try? redis.ask("EXISTS", "gone")) == "0" })
         #expect(try (1..<100_000).contains(logged() - before))
-        kill(first)
+        first.crash()
         let second = try shape.start(directory: home.data)
         let again = try RESPCaller(second)
         for (key, text) in [
@@ -378,7 +357,7 @@ import Testing
         }
         #expect(try Int(again.ask("TTL", "json")) ?? 0 > 900)
         #expect(try again.ask("TTL", "grown") == "-1")
-        drain(second)
+        second.drain()
     }
 
     @Test func `damage refuses the start with the file, the place and what to do`() throws {
@@ -387,7 +366,7 @@ import Testing
         let first = try shape.start(["--fsync", "always"], directory: home.data)
         let alice = Caller(try first.connect(), try first.token("alice", "alice's secret"))
         for number in 0..<20 { expect(201, try alice.put("/t/key/k\(number)", "1")) }
-        drain(first)
+        first.drain()
         let path = "\(home.data)/journal/\(home.logs[0])"
         let fd = open(path, O_RDWR)
         var byte: UInt8 = 0xA5

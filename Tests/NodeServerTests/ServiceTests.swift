@@ -51,8 +51,7 @@ import Testing
             #expect(put.json?.names == ["success", "key", "primary_node", "replicas"])
             #expect(put.json?["key"]?.string == "page-\(number)")
         }
-        server.signal(SIGKILL)
-        #expect(server.waitForExit() == .signal(SIGKILL))
+        server.crash()
         server = try shape.start(Self.options, directory: home + "/data")
 
         let again = Program(try server.connect(), key)
@@ -458,8 +457,7 @@ import Testing
             // Nobody else is told.
             let bob = Caller(try server.connect(), try server.token("bob", "his secret"))
             #expect(try bob.get("/usage/stats").json?["total"]?["requests"]?.int == 0)
-            server.signal(SIGTERM)
-            #expect(server.waitForExit() == .code(0))
+            server.drain()
             server = try shape.start(Self.options, directory: home + "/data")
         }
         expect(401, try server.connect().ask("GET", "/usage"))

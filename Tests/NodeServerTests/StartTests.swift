@@ -63,8 +63,7 @@ import Testing
         #expect(first.directoryMode == 0o700)
         let identity = try first.ask("GET", "/health").text
         #expect(identity.contains("\"node_id\":\""))
-        first.signal(SIGTERM)
-        #expect(first.waitForExit() == .code(0))
+        first.drain()
         let second = try Server.start(directory: directory)
         #expect(try second.ask("GET", "/health").text == identity, "a node keeps its id")
     }
@@ -77,8 +76,7 @@ import Testing
         #expect(second.logLines.first?.contains(server.directory) == true, "\(second.logLines)")
         #expect(server.answers)
         // The lock goes with the process, however it went.
-        server.signal(SIGKILL)
-        #expect(server.waitForExit() == .signal(SIGKILL))
+        server.crash()
         #expect(try Server.start(directory: server.directory).answers)
     }
 
@@ -166,8 +164,7 @@ import Testing
     func `a log of JSON is one object a line`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--log-format", "json"])
         #expect(server.answers)
-        server.signal(SIGTERM)
-        #expect(server.waitForExit() == .code(0))
+        server.drain()
         #expect(!server.logLines.isEmpty)
         for line in server.logLines {
             #expect(JSON(Array(line.utf8)) != nil, "\(line)")

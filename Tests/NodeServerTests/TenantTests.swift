@@ -95,8 +95,7 @@ import Wire
         let pairs: [String] = (0..<40_000).map { "\($0)" }
         #expect(try redis.ask(["MSET"] + pairs) == "OK")
         #expect(try redis.ask("FLUSHDB") == "OK")
-        first.signal(SIGKILL)
-        #expect(first.waitForExit() == .signal(SIGKILL))
+        first.crash()
         expect(200, try Server.start(directory: first.directory).ask("GET", "/key/kept"))
     }
 

@@ -4,23 +4,10 @@ import Testing
 
 /// What Redis clients wrote, after a kill.
 @Suite("Redis clients and a kill") struct RESPDurabilityTests {
-    /// A directory that lives as long as the test.
-    private final class Home {
-        let path: String
-        init() throws { path = try Server.temporaryDirectory() }
-        deinit { Server.removeTree(path) }
-        var data: String { path + "/data" }
-    }
-
     static let shapes = [
         NodeShape(io: .uring, shards: 1), NodeShape(io: .uring, shards: 4),
         NodeShape(io: .epoll, shards: 2),
     ]
-
-    private func kill(_ server: Server) {
-        server.signal(SIGKILL)
-        #expect(server.waitForExit() == .signal(SIGKILL))
-    }
 
     private func walBytes(_ server: Server) throws -> Int {
         let reply = expect(200, try Caller(try server.connect(), nil).get("/metrics"))
@@ -54,14 +41,14 @@ import Testing
         _ = try redis.ask("DEL", "list4", "list5")
         let names = (0..<6).map { "list\($0)" } + ["renamed"]
         for name in names { lists[name] = try redis.ask("LRANGE", name, "0", "-1") }
-        kill(first)
+        first.crash()
         let second = try shape.start(["--fsync", policy], directory: home.data)
         let again = try RESPCaller(second)
         for name in names {
             #expect(try again.ask("LRANGE", name, "0", "-1") == lists[name])
         }
         #expect(try Int(again.ask("TTL", "list2")) ?? 0 > 0)
-        kill(second)
+        second.crash()
     }
 
     @Test(arguments: [1, 2])
@@ -85,11 +72,11 @@ import Testing
         }
         #expect(try redis.ask("MSET", "b", "1", "c", "2") == "OK")
         #expect(try redis.ask("MGET", "before", "half", "b", "c") == "[1 nil 1 2]")
-        kill(first)
+        first.crash()
         let second = try shape.start(["--fsync", "always"], directory: home.data)
         let again = try RESPCaller(second)
         #expect(try again.ask("MGET", "before", "half", "b", "c") == "[1 nil 1 2]")
-        kill(second)
+        second.crash()
     }
 
     @Test func `a push costs the log what it pushes, however long the list is`() throws {
@@ -120,12 +107,12 @@ import Testing
         for _ in 0..<100 { _ = try redis.ask("APPEND", "big", "x") }
         #expect(try redis.ask("SETRANGE", "big", "3999999", "the") == "4000104")
         #expect(try walBytes(first) - before < 101 * 160)
-        kill(first)
+        first.crash()
         let second = try shape.start(directory: home.data)
         let again = try RESPCaller(second)
         #expect(try again.ask("STRLEN", "big") == "4000104")
         #expect(try again.ask("GETRANGE", "big", "3999999", "4000005") == "thed!xx")
-        kill(second)
+        second.crash()
     }
 
     @Test(arguments: shapes, ["always", "everysec"])
@@ -146,7 +133,7 @@ import Testing
                 try redis.ask(["MSET"] + (0..<6).flatMap { ["m\($0)", "\(round)"] }) == "OK")
         }
         _ = try redis.ask("RENAME", "k0", "k9")
-        kill(first)
+        first.crash()
         let second = try shape.start(["--fsync", policy], directory: home.data)
         let again = try RESPCaller(second)
         #expect(
@@ -157,7 +144,7 @@ import Testing
             #expect(try again.ask("LLEN", "l\(key)") == "20")
         }
         #expect(try again.ask("MGET", "k0", "k9") == "[nil round 19]")
-        kill(second)
+        second.crash()
     }
 
     @Test(arguments: shapes)

@@ -197,8 +197,7 @@ import Wire
         }
         _ = try redis.ask("DEL", "k7")
         let list = try redis.ask("LRANGE", "list", "0", "-1")
-        server.signal(SIGKILL)
-        #expect(server.waitForExit() == .signal(SIGKILL))
+        server.crash()
         let again = try shape.start(directory: server.directory)
         #expect(becomes { (try? RESPCaller(again).ask("PING")) == "PONG" })
         #expect(becomes { (try? RESPCaller(again).ask("DBSIZE")) == "200" })

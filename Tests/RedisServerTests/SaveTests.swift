@@ -230,8 +230,7 @@ import Wire
         #expect(isGone)
         #expect(try figure("expired_keys", "stats", redis) == "1")
         // A new start has lost nothing, so it owes no save.
-        server.signal(SIGTERM)
-        #expect(server.waitForExit() == .code(0))
+        server.drain()
         let restarted = try shape.start(directory: server.directory)
         let again = try RESPCaller(restarted)
         let isBack = try becomes {

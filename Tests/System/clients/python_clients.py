@@ -7,7 +7,7 @@ import httpx
 import httpx_sse
 import websockets
 
-from node import Node, name_of, report, failures
+from node import Node, name_of, report
 
 node = Node("--test-routes", "--shards", "2", "--heartbeat", "2s")
 alice = node.token("alice")
