@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """tls-idle.py PID PORT COUNT [nchan]: opens so many live streams over TLS, and says what each costs the process and the kernel, and how
 long one write takes to reach the last of them, over TLS and in the clear."""
-import os, re, resource, select, socket, ssl, sys, time
+import re, resource, select, socket, ssl, sys, time
 
 pid, port, count = map(int, sys.argv[1:4])
 is_nchan = sys.argv[4:] == ["nchan"]

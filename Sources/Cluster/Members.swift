@@ -1,7 +1,7 @@
-/// Tracks the cluster's members, which of them are alive, and each group's home node.
+/// Tracks the cluster's members, and which of them are alive.
 ///
-/// Nodes may disagree for a moment about who is alive, and then about a home too. No promise
-/// depends on it: eventual tables use `WriteLease`, and strong tables use conditional appends.
+/// Nodes may disagree for a moment about who is alive. No promise depends on it: eventual tables
+/// use `WriteLease`, and strong tables use conditional appends.
 public struct Members: Sendable {
     public let me: Origin
     /// A member counts as dead after this time without a message.
