@@ -605,17 +605,22 @@ public struct ScanCursor: Equatable, Sendable {
 
     public init(shard: Int) { self.shard = shard }
 
-    public init?(_ word: UnsafeRawBufferPointer) {
+    static func number(_ word: UnsafeRawBufferPointer) -> UInt64? {
         guard word.count > 0, word.count <= 20 else { return nil }
         var number: UInt64 = 0
         for place in 0..<word.count {
             let digit = unsafe word[place] &- 0x30
             guard digit < 10 else { return nil }
-            let (scaled, overflows) = number.multipliedReportingOverflow(by: 10)
+            let (scaled, isOver) = number.multipliedReportingOverflow(by: 10)
             let (sum, isFull) = scaled.addingReportingOverflow(UInt64(digit))
-            if overflows || isFull { return nil }
+            if isOver || isFull { return nil }
             number = sum
         }
+        return number
+    }
+
+    public init?(_ word: UnsafeRawBufferPointer) {
+        guard let number = unsafe Self.number(word) else { return nil }
         shard = Int(number & (1 << Self.shardBits - 1))
         place = (number >> Self.shardBits) << Self.placeShift
     }

@@ -73,6 +73,18 @@ extension RESPWriter {
         endLine()
     }
 
+    /// The row of the subcommand that `words` name. If there is none, or it takes another number of
+    /// words, this writes the error and returns nil.
+    public mutating func subcommand(of command: RESPCommand, _ words: RESPWords) -> CommandRow? {
+        guard let row = unsafe command.subcommand(words[1]) else {
+            unsafe unknownSubcommand(command, words[1])
+            return nil
+        }
+        if row.takes(words.count) { return row }
+        unsafe wrongSubcommandArity(command, words[1])
+        return nil
+    }
+
     public mutating func unknownSubcommand(
         _ command: RESPCommand, _ name: UnsafeRawBufferPointer
     ) {

@@ -106,7 +106,7 @@ extension Call {
 
     /// HSCAN, SSCAN and ZSCAN.
     func scanMembers(_ kind: ValueKind) {
-        guard let cursor = unsafe Self.cursor(words[2]) else {
+        guard let cursor = unsafe ScanCursor.number(words[2]) else {
             return out.error("ERR invalid cursor")
         }
         guard let members = unsafe lookMembers(words[1], kind) else { return }
@@ -208,20 +208,6 @@ extension Call {
             place += 2
         }
         return options
-    }
-
-    private static func cursor(_ word: UnsafeRawBufferPointer) -> UInt64? {
-        guard word.count > 0, word.count <= 20 else { return nil }
-        var number: UInt64 = 0
-        for place in 0..<word.count {
-            let digit = unsafe word[place] &- 0x30
-            guard digit < 10 else { return nil }
-            let (scaled, isOver) = number.multipliedReportingOverflow(by: 10)
-            let (sum, isFull) = scaled.addingReportingOverflow(UInt64(digit))
-            if isOver || isFull { return nil }
-            number = sum
-        }
-        return number
     }
 
     // MARK: Random members

@@ -11,13 +11,7 @@ extension Call {
             for row in CommandTable.rows { describe(row, parent: nil) }
             return
         }
-        let name = unsafe words[1]
-        guard let row = unsafe RESPCommand.command.subcommand(name) else {
-            return unsafe out.unknownSubcommand(.command, name)
-        }
-        guard row.takes(words.count) else {
-            return unsafe out.wrongSubcommandArity(.command, name)
-        }
+        guard let row = out.subcommand(of: .command, words) else { return }
         guard row.name == "getkeys" || words.count - 2 <= Self.namesMax else {
             return out.error("ERR at most 512 commands are described at once")
         }

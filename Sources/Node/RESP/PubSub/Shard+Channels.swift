@@ -338,13 +338,7 @@ extension Shard {
     // MARK: PUBSUB
 
     mutating func pubsubCommand(_ words: RESPWords, into out: inout RESPWriter) {
-        let name = unsafe words[1]
-        guard let row = unsafe RESPCommand.pubsub.subcommand(name) else {
-            return unsafe out.unknownSubcommand(.pubsub, name)
-        }
-        guard row.takes(words.count) else {
-            return unsafe out.wrongSubcommandArity(.pubsub, name)
-        }
+        guard let row = out.subcommand(of: .pubsub, words) else { return }
         let resp = unsafe resp
         switch row.name {
         case "channels", "shardchannels":

@@ -9,13 +9,7 @@ import Wire
 /// FUNCTION: libraries of functions, which FCALL runs as EVAL runs scripts.
 extension Shard {
     mutating func functionCommand(_ words: RESPWords, into out: inout RESPWriter) {
-        let name = unsafe words[1]
-        guard let row = unsafe RESPCommand.function.subcommand(name) else {
-            return unsafe out.unknownSubcommand(.function, name)
-        }
-        guard row.takes(words.count) else {
-            return unsafe out.wrongSubcommandArity(.function, name)
-        }
+        guard let row = out.subcommand(of: .function, words) else { return }
         switch row.name {
         case "flush" where words.count > 3, "restore" where words.count > 4:
             let text = "ERR unknown subcommand or wrong number of arguments for '\(row.name)'."

@@ -7,13 +7,7 @@ import Wire
 /// SCRIPT: the scripts that the node knows.
 extension Shard {
     mutating func scriptCommand(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter) {
-        let name = unsafe words[1]
-        guard let row = unsafe RESPCommand.script.subcommand(name) else {
-            return unsafe out.unknownSubcommand(.script, name)
-        }
-        guard row.takes(words.count) else {
-            return unsafe out.wrongSubcommandArity(.script, name)
-        }
+        guard let row = out.subcommand(of: .script, words) else { return }
         switch row.name {
         case "load": loadScript(words, asker, into: &out)
         case "exists":

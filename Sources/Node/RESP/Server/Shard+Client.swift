@@ -11,12 +11,7 @@ extension Shard {
     ) {
         let resp = unsafe resp
         let name = unsafe words[1]
-        guard let row = unsafe RESPCommand.client.subcommand(name) else {
-            return unsafe resp.pointee.out.unknownSubcommand(.client, name)
-        }
-        guard row.takes(words.count) else {
-            return unsafe resp.pointee.out.wrongSubcommandArity(.client, name)
-        }
+        guard let row = unsafe resp.pointee.out.subcommand(of: .client, words) else { return }
         switch row.name {
         case "id": unsafe resp.pointee.out.integer(Int64(session.pointee.id))
         case "getname":

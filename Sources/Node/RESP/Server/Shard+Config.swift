@@ -42,12 +42,7 @@ extension Shard {
 
     mutating func config(_ words: RESPWords, into out: inout RESPWriter) {
         let name = unsafe words[1]
-        guard let row = unsafe RESPCommand.config.subcommand(name) else {
-            return unsafe out.unknownSubcommand(.config, name)
-        }
-        guard row.takes(words.count) else {
-            return unsafe out.wrongSubcommandArity(.config, name)
-        }
+        guard let row = out.subcommand(of: .config, words) else { return }
         switch row.name {
         case "get":
             let found = parameters.filter { parameter in

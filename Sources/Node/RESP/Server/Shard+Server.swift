@@ -105,13 +105,7 @@ extension Shard {
     }
 
     private mutating func cluster(_ words: RESPWords, into out: inout RESPWriter) {
-        let name = unsafe words[1]
-        guard let row = unsafe RESPCommand.cluster.subcommand(name) else {
-            return unsafe out.unknownSubcommand(.cluster, name)
-        }
-        guard row.takes(words.count) else {
-            return unsafe out.wrongSubcommandArity(.cluster, name)
-        }
+        guard let row = out.subcommand(of: .cluster, words) else { return }
         let address = ClusterAddress(unsafe state.pointee.facts.address)
         let id = Self.clusterID(unsafe state.pointee.facts.nodeID)
         let nodes = clusterNodes
