@@ -1,3 +1,5 @@
+import Wire
+
 /// Splits a typed line into the words of a command.
 ///
 /// The rules are redis-cli's: words stand between blanks; `"…"` may hold blanks and the escapes
@@ -54,8 +56,8 @@ enum Words {
             word.append(next == quote ? quote : line[at])
             return next == quote ? 2 : 1
         }
-        if next == UInt8(ascii: "x"), at + 3 < line.count, let high = digit(line[at + 2]),
-            let low = digit(line[at + 3])
+        if next == UInt8(ascii: "x"), at + 3 < line.count, let high = line[at + 2].hexDigit,
+            let low = line[at + 3].hexDigit
         {
             word.append(high << 4 | low)
             return 4
@@ -72,15 +74,6 @@ enum Words {
     }
 
     static func isBlank(_ byte: UInt8) -> Bool { byte == 0x20 || (byte >= 0x09 && byte <= 0x0D) }
-
-    private static func digit(_ byte: UInt8) -> UInt8? {
-        switch byte {
-        case UInt8(ascii: "0")...UInt8(ascii: "9"): byte - UInt8(ascii: "0")
-        case UInt8(ascii: "a")...UInt8(ascii: "f"): byte - UInt8(ascii: "a") + 10
-        case UInt8(ascii: "A")...UInt8(ascii: "F"): byte - UInt8(ascii: "A") + 10
-        default: nil
-        }
-    }
 
     /// Quotes the bytes as redis-cli does, and escapes everything except printable ASCII.
     static func quoted(_ bytes: [UInt8]) -> [UInt8] {

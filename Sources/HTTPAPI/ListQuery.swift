@@ -173,8 +173,8 @@ public enum QueryName {
                 var byte = unsafe raw[at]
                 at += 1
                 if byte == 0x25 {
-                    guard at + 1 < raw.count, let high = unsafe hexDigit(raw[at]),
-                        let low = unsafe hexDigit(raw[at + 1])
+                    guard at + 1 < raw.count, let high = unsafe raw[at].hexDigit,
+                        let low = unsafe raw[at + 1].hexDigit
                     else { return false }
                     byte = high << 4 | low
                     at += 2
@@ -182,15 +182,6 @@ public enum QueryName {
                 if unsafe byte != name.utf8Start[index] { return false }
             }
             return at == raw.count
-        }
-    }
-
-    private static func hexDigit(_ byte: UInt8) -> UInt8? {
-        switch byte {
-        case 0x30...0x39: byte - 0x30
-        case 0x41...0x46: byte - 0x37
-        case 0x61...0x66: byte - 0x57
-        default: nil
         }
     }
 }

@@ -273,3 +273,11 @@ enum ByteScan {
         return letter < 6 && byte >= 0x41 ? letter &+ 10 : 255
     }
 }
+
+extension UInt8 {
+    /// The value of this character as a hexadecimal digit.
+    public var hexDigit: UInt8? {
+        let value = ByteScan.hexValue(self)
+        return value < 16 ? value : nil
+    }
+}
