@@ -201,12 +201,12 @@ import Testing
         #expect(client.ending() == .closed)
         #expect(server.answers)
     }
+}
 
-    private func allowed(_ reply: Reply) -> [String] {
-        (reply.header("allow") ?? "").split(separator: ",").map {
-            String($0.drop(while: { $0 == " " }))
-        }.sorted()
-    }
+func allowed(_ reply: Reply) -> [String] {
+    (reply.header("allow") ?? "").split(separator: ",").map {
+        String($0.drop(while: { $0 == " " }))
+    }.sorted()
 }
 
 /// A body in chunks of growing size.

@@ -222,12 +222,6 @@ import Testing
             #expect(client.ending() == .closed)
         }
     }
-
-    private func allowed(_ reply: Reply) -> [String] {
-        (reply.header("allow") ?? "").split(separator: ",").map {
-            String($0.drop(while: { $0 == " " }))
-        }.sorted()
-    }
 }
 
 @Suite(.serialized) struct `Other origins` {

@@ -35,15 +35,7 @@ private func subject(_ verdict: ApplicationVerdict) -> String? {
 private func made(
     _ payload: String, header: String = #"{"alg":"HS256","typ":"JWT"}"#, with key: [UInt8] = key
 ) -> String {
-    var token: [UInt8] = []
-    Base64.append(Array(header.utf8).span.bytes, .urlSafe, to: &token)
-    token.append(UInt8(ascii: "."))
-    Base64.append(Array(payload.utf8).span.bytes, .urlSafe, to: &token)
-    var signature: [UInt8] = []
-    HMACKey(key.span.bytes).code(of: token.span.bytes).append(to: &signature)
-    token.append(UInt8(ascii: "."))
-    Base64.append(signature.span.bytes, .urlSafe, to: &token)
-    return String(decoding: token, as: UTF8.self)
+    String(decoding: forged(header: header, payload: payload, with: key), as: UTF8.self)
 }
 
 private func claims(_ payload: String) -> ApplicationClaims? {

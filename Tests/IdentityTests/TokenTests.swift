@@ -4,7 +4,7 @@ import Wire
 @testable import Identity
 
 /// Makes tokens nobody would issue: any header, any payload, rightly signed.
-private func forged(header: String, payload: String, with key: [UInt8] = key) -> [UInt8] {
+func forged(header: String, payload: String, with key: [UInt8] = key) -> [UInt8] {
     var token: [UInt8] = []
     Base64.append(Array(header.utf8).span.bytes, .urlSafe, to: &token)
     token.append(UInt8(ascii: "."))

@@ -61,8 +61,7 @@ import Testing
         let rig = try DriverRig(kind, bufferBytes: 4096)
         defer { rig.end() }
         let (ours, peer) = Peer.pair()
-        rig.driver.open(5, fd: ours)
-        rig.driver.receive(5)
+        rig.listen(5, fd: ours)
         rig.turn()
         var said: [UInt8] = []
         for size in [1, 2, 4095, 4096, 4097, 30_000] {
@@ -114,8 +113,7 @@ import Testing
         let rig = try DriverRig(kind)
         defer { rig.end() }
         let (ours, peer) = Peer.pair()
-        rig.driver.open(0, fd: ours)
-        rig.driver.receive(0)
+        rig.listen(0, fd: ours)
         peer.say("one")
         #expect(rig.until { rig.heard[0]?.count == 3 })
         rig.driver.pause(0)
@@ -171,8 +169,7 @@ import Testing
         let pairs = (0..<12).map { _ in Peer.pair() }
         for (index, pair) in pairs.enumerated() {
             pair.peer.say("x")
-            rig.driver.open(UInt32(index), fd: pair.ours)
-            rig.driver.receive(UInt32(index))
+            rig.listen(UInt32(index), fd: pair.ours)
         }
         var wasBehind = false
         #expect(
@@ -196,8 +193,7 @@ import Testing
         defer { rig.end() }
         let pairs = (0..<200).map { _ in Peer.pair() }
         for (index, pair) in pairs.enumerated() {
-            rig.driver.open(UInt32(index), fd: pair.ours)
-            rig.driver.receive(UInt32(index))
+            rig.listen(UInt32(index), fd: pair.ours)
         }
         #expect(!rig.driver.mayGiveBack)
         let piece = (0..<1000).map { UInt8(truncatingIfNeeded: $0 &* 31) }
@@ -245,8 +241,7 @@ import Testing
         defer { rig.end() }
         let pairs = (0..<64).map { _ in Peer.pair() }
         for (index, pair) in pairs.enumerated() {
-            rig.driver.open(UInt32(index), fd: pair.ours)
-            rig.driver.receive(UInt32(index))
+            rig.listen(UInt32(index), fd: pair.ours)
         }
         rig.turn()
         let said = [UInt8](repeating: UInt8(ascii: "s"), count: 20_000)
@@ -266,8 +261,7 @@ import Testing
         defer { rig.end() }
         let pairs = (0..<64).map { _ in Peer.pair() }
         for (index, pair) in pairs.enumerated() {
-            rig.driver.open(UInt32(index), fd: pair.ours)
-            rig.driver.receive(UInt32(index))
+            rig.listen(UInt32(index), fd: pair.ours)
         }
         rig.turn()
         rig.keepsBuffers = true
@@ -295,8 +289,7 @@ import Testing
         defer { rig.end() }
         let pairs = (0..<8).map { _ in Peer.pair() }
         for (index, pair) in pairs.enumerated() {
-            rig.driver.open(UInt32(index), fd: pair.ours)
-            rig.driver.receive(UInt32(index))
+            rig.listen(UInt32(index), fd: pair.ours)
         }
         rig.turn()
         rig.keepsBuffers = true
@@ -309,8 +302,7 @@ import Testing
         #expect(rig.close(waiting[0]))
         rig.forget(waiting[0])
         let (ours, peer) = Peer.pair()
-        rig.driver.open(waiting[0], fd: ours)
-        rig.driver.receive(waiting[0])
+        rig.listen(waiting[0], fd: ours)
         peer.say("y")
         rig.settle()
         #expect(rig.heard[waiting[0]] == nil)
@@ -369,8 +361,7 @@ import Testing
         let rig = try DriverRig(kind)
         defer { rig.end() }
         let (ours, peer) = Peer.pair()
-        rig.driver.open(0, fd: ours)
-        rig.driver.receive(0)
+        rig.listen(0, fd: ours)
         let big = Filler(count: 5_000_000)
         #expect(!rig.driver.send(0, big.start, count: big.count))
         rig.settle()
@@ -415,8 +406,7 @@ import Testing
             #expect(rig.until { rig.acceptStops.count == 1 })
         }
         let threads = threadsOfThisProcess(named: "iou-wrk")
-        rig.driver.open(0, fd: ends.ours)
-        rig.driver.receive(0)
+        rig.listen(0, fd: ends.ours)
         ends.peer.say("all I have to say")
         ends.peer.finishSaying()
         #expect(rig.until { rig.count(.ended, of: 0) == 1 })
@@ -458,8 +448,7 @@ import Testing
         let rig = try DriverRig(kind)
         defer { rig.end() }
         let (ours, peer) = Peer.pair()
-        rig.driver.open(0, fd: ours)
-        rig.driver.receive(0)
+        rig.listen(0, fd: ours)
         let big = Filler(count: 5_000_000)
         #expect(!rig.driver.send(0, big.start, count: big.count))
         rig.turn()
@@ -483,8 +472,7 @@ import Testing
         let rig = try DriverRig(kind, buffers: 16)
         defer { rig.end() }
         let (ours, peer) = Peer.pair()
-        rig.driver.open(0, fd: ours)
-        rig.driver.receive(0)
+        rig.listen(0, fd: ours)
         rig.turn()
         peer.say([UInt8](repeating: 1, count: 60_000))
         peer.finishSaying()
@@ -517,8 +505,7 @@ import Testing
             rig.forget(0)
             let (ours, peer) = Peer.pair()
             sockets.insert(try #require(descriptorTarget("\(ours)")))
-            rig.driver.open(0, fd: ours)
-            rig.driver.receive(0)
+            rig.listen(0, fd: ours)
             peer.say("round \(round)")
             if round % 3 == 0 { peer.finishSaying() }
             if round % 2 == 0 { _ = rig.driver.send(0, big.start, count: big.count) }
@@ -542,8 +529,7 @@ import Testing
         let sockets = Set(pairs.compactMap { descriptorTarget("\($0.ours)") })
         #expect(sockets.count == 20)
         for (index, pair) in pairs.enumerated() {
-            rig.driver.open(UInt32(index), fd: pair.ours)
-            rig.driver.receive(UInt32(index))
+            rig.listen(UInt32(index), fd: pair.ours)
         }
         let big = Filler(count: 1_000_000)
         _ = rig.driver.send(3, big.start, count: big.count)

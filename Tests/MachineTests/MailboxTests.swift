@@ -214,13 +214,13 @@ import Testing
         private func pattern(of number: Int) -> UInt8 { UInt8(truncatingIfNeeded: number % 251) }
 
         private func wakePeer() {
-            if peer.flag.claimWake() { peer.ring() }
+            if peer.flag.claimWake() { peer.pipe.ring() }
         }
 
         private func block() {
             own.flag.fallAsleep()
             let canSend = sent < messages && out.hasRoom(byteCount(of: sent))
-            if into.isEmpty && !canSend { own.wait() }
+            if into.isEmpty && !canSend { own.pipe.wait() }
             own.flag.wakeUp()
         }
     }
@@ -228,29 +228,11 @@ import Testing
     /// What a sleeping side blocks on: a pipe, since a byte in it stays until it is read.
     private struct Bell: Sendable {
         let flag = WakeFlag()
-        private let readEnd: Int32
-        private let writeEnd: Int32
-
-        init() {
-            var ends: [Int32] = [0, 0]
-            pipe(&ends)
-            (readEnd, writeEnd) = (ends[0], ends[1])
-        }
-
-        func ring() {
-            var byte: UInt8 = 1
-            write(writeEnd, &byte, 1)
-        }
-
-        func wait() {
-            var byte: UInt8 = 0
-            read(readEnd, &byte, 1)
-        }
+        let pipe = Pipe()
 
         func destroy() {
             flag.destroy()
-            close(readEnd)
-            close(writeEnd)
+            pipe.destroy()
         }
     }
 }

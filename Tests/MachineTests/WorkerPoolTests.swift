@@ -36,7 +36,7 @@ extension UnsafeMutablePointer<Addition> {
 }
 
 /// A pipe that a worker rings and the test waits at.
-private struct Pipe: Sendable {
+struct Pipe: Sendable {
     let readEnd: Int32
     let writeEnd: Int32
 
