@@ -87,6 +87,11 @@ final class DriverRig {
         while Clock.monotonicMs() < end { turn(timeoutMs: 5) }
     }
 
+    func listen(_ index: UInt32, fd: Int32) {
+        driver.open(index, fd: fd)
+        driver.receive(index)
+    }
+
     func giveBuffersBack() {
         keepsBuffers = false
         for buffer in kept { driver.recycle(buffer) }

@@ -1,4 +1,5 @@
 import Machine
+import Synchronization
 
 /// Starts the listening threads and collects their figures.
 typealias Listeners = LoadThreads<ListenerFigures>

@@ -1,6 +1,7 @@
 import CMachine
 import Glibc
 import Machine
+import Synchronization
 
 /// The kind of driver is chosen once per run. Each thread then makes its own driver with this.
 struct DriverMaker: Sendable {

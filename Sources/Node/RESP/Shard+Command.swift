@@ -157,12 +157,7 @@ extension Shard {
         case .client, .config, .object, .command, .pubsub, .cluster, .slowlog, .latency, .memory,
             .acl, .script, .function:
             guard words.count > 1 else { break }
-            guard let row = unsafe facts.command.subcommand(words[1]) else {
-                unsafe resp.pointee.out.unknownSubcommand(facts.command, words[1])
-                return false
-            }
-            guard row.takes(words.count) else {
-                unsafe resp.pointee.out.wrongSubcommandArity(facts.command, words[1])
+            guard let row = unsafe resp.pointee.out.subcommand(of: facts.command, words) else {
                 return false
             }
             flags = row.flags
