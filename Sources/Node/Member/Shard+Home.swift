@@ -122,7 +122,6 @@ extension Shard {
         if peers.leaseWaiters.refusal != nil {
             runSteps(hasMajority: false)
         } else {
-            let resp = unsafe resp
             unsafe resp.pointee.called += peers.leaseWaiters.woken
             peers.leaseWaiters.woken = []
         }

@@ -173,7 +173,6 @@ extension Shard {
             to: LongCommand(
                 head, memory.unsafelyUnwrapped, asker: shard, hold: hold, head.facts.longWork,
                 nowMs: turn.nowMs, countedIn: clientMemory))
-        let resp = unsafe resp
         unsafe resp.pointee.longCommands.append(place)
     }
 
@@ -186,7 +185,6 @@ extension Shard {
     mutating func queueBehindLongCommand(
         _ message: UnsafeRawBufferPointer, _ transaction: UInt64, from shard: Int
     ) -> Bool {
-        let resp = unsafe resp
         for place in unsafe resp.pointee.longCommands.indices {
             let long = unsafe resp.pointee.longCommands[place]
             guard unsafe long.pointee.head.context.transaction == transaction else { continue }
@@ -203,7 +201,6 @@ extension Shard {
     /// Runs the slices of this turn.
     mutating func continueLongCommands() {
         guard hasLongCommands else { return }
-        let resp = unsafe resp
         let startNs = Clock.monotonicNs()
         admitOtherUsers()
         var place = unsafe resp.pointee.nextLongPlace
@@ -226,7 +223,6 @@ extension Shard {
 
     /// Starts the oldest waiting commands, until `concurrentMax` are running.
     private mutating func admitInOrder() {
-        let resp = unsafe resp
         let least = unsafe min(resp.pointee.longCommands.count, Self.concurrentMax)
         unsafe resp.pointee.runningLongCount = max(resp.pointee.runningLongCount, least)
     }
@@ -234,7 +230,6 @@ extension Shard {
     /// Also starts the oldest waiting command of each user who has none running.
     private mutating func admitOtherUsers() {
         admitInOrder()
-        let resp = unsafe resp
         func user(_ place: Int) -> Principal {
             unsafe resp.pointee.longCommands[place].pointee.head.context.asker.principal
         }

@@ -76,7 +76,6 @@ extension Shard {
     ) -> HookVerdict {
         if unsafe session.pointee.queue.take() != nil { unsafe session.pointee.unwatch() }
         let code = block == .diskFull ? "MISCONF" : block == .starting ? "LOADING" : "CLUSTERDOWN"
-        let resp = unsafe resp
         unsafe resp.pointee.out.add("-\(code) \(block.sentence)\r\n")
         return .isAnswered
     }
@@ -102,7 +101,6 @@ extension Shard {
     /// home.
     var hasLongHomeWrite: Bool {
         mutating get {
-            let resp = unsafe resp
             return unsafe resp.pointee.longCommands.indices.contains {
                 unsafe resp.pointee.longCommands[$0].pointee.head.facts.flags.contains(.write)
             }

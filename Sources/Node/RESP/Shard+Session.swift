@@ -140,7 +140,6 @@ extension Shard {
         // shard 0.
         guard name.count <= OwnerNumbers.nameBytesMax, secret.count <= Self.secretBytesMax else {
             unsafe session.pointee.helloAsked = nil
-            let resp = unsafe resp
             return unsafe resp.pointee.out.error(Self.wrongPassword)
         }
         flushReplies(line)
@@ -183,7 +182,6 @@ extension Shard {
     ) {
         line.flags.remove(.servesManyKeys)
         guard let session = unsafe line.resp else { return }
-        let resp = unsafe resp
         let hello = unsafe session.pointee.helloAsked
         unsafe session.pointee.helloAsked = nil
         unsafe resp.pointee.out.version = session.pointee.context.version
@@ -228,7 +226,6 @@ extension Shard {
     private mutating func hello(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) {
-        let resp = unsafe resp
         var version = unsafe session.pointee.context.version
         if words.count > 1 {
             guard let number = unsafe RESPNumber.integer(words[1]) else {
@@ -277,7 +274,6 @@ extension Shard {
     private mutating func greet(
         _ session: UnsafeMutablePointer<RESPSession>, version: UInt8, name: [UInt8]?
     ) {
-        let resp = unsafe resp
         unsafe session.pointee.context.version = version
         if let name { unsafe session.pointee.name = name }
         unsafe resp.pointee.out.version = version

@@ -283,13 +283,11 @@ extension Shard {
     }
 
     private mutating func refuseCommand(_ failure: StrongRequest.Failure) -> HookVerdict {
-        let resp = unsafe resp
         unsafe resp.pointee.out.add(Self.reply(to: failure))
         return .isAnswered
     }
 
     mutating func refuseCommand(_ error: StaticString) -> HookVerdict {
-        let resp = unsafe resp
         unsafe resp.pointee.out.error(error)
         return .isAnswered
     }

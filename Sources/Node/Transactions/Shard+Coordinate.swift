@@ -26,18 +26,15 @@ extension Shard {
         _ words: RESPWords
     ) -> Bool {
         if facts.command == .mset || facts.command == .msetnx, words.count % 2 == 0 {
-            let resp = unsafe resp
             unsafe resp.pointee.out.wrongArity(facts.command)
             return true
         }
         if hasOverdueScript {
-            let resp = unsafe resp
             unsafe resp.pointee.out.error(Self.busyScript)
             return true
         }
         guard let queue = unsafe makeQueue(session, facts, words) else {
             replyMemory.callForRoom()
-            let resp = unsafe resp
             unsafe resp.pointee.out.error(RedisError.outOfRoom)
             return true
         }
@@ -260,14 +257,12 @@ extension Shard {
         guard unsafe transaction.pointee.pending == 0, unsafe !transaction.pointee.isStalled
         else { return }
         unsafe transaction.pointee.isStalled = true
-        let resp = unsafe resp
         unsafe resp.pointee.stalled.append(transaction)
     }
 
     /// Pauses a transaction that has used up its time. It continues in the next turn.
     mutating func pause(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
         unsafe stall(transaction)
-        let resp = unsafe resp
         unsafe resp.pointee.continues = true
     }
 
@@ -277,7 +272,6 @@ extension Shard {
     /// Continues the transactions that found no free reply slot or ran out of time. If this turn
     /// has no time for some of them, they go first in the next turn.
     mutating func resumeTransactions() {
-        let resp = unsafe resp
         unsafe resp.pointee.continues = false
         if hasLocks { continueUnlocked() }
         guard unsafe !resp.pointee.stalled.isEmpty else { return }

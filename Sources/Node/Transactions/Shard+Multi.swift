@@ -10,7 +10,6 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
-        let resp = unsafe resp
         switch facts.command {
         case .multi:
             if unsafe session.pointee.queue != nil {
@@ -40,7 +39,6 @@ extension Shard {
     mutating func queue(
         _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
-        let resp = unsafe resp
         switch facts.command {
         case .multi, .exec, .discard, .watch, .quit, .reset: return false
         case .auth, .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe,
@@ -109,7 +107,6 @@ extension Shard {
     private mutating func watch(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
-        let resp = unsafe resp
         if unsafe session.pointee.queue != nil {
             unsafe resp.pointee.out.error("ERR WATCH inside MULTI is not allowed")
             return true

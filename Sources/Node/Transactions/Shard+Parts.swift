@@ -438,7 +438,6 @@ extension Shard {
             store.shard(of: words[1], in: context.table),
             store.shard(of: words[2], in: context.table),
         ]
-        let resp = unsafe resp
         guard let index = unsafe Self.facts(.lindex, resp),
             let length = unsafe Self.facts(.llen, resp),
             let push = unsafe Self.facts(toFront ? .lpush : .rpush, resp),

@@ -140,7 +140,6 @@ extension Shard {
             store.shard(of: words[1], in: context.table),
             store.shard(of: words[2], in: context.table),
         ]
-        let resp = unsafe resp
         guard let count = unsafe Self.facts(.scard, resp),
             let look = unsafe Self.facts(.sismember, resp),
             let add = unsafe Self.facts(.sadd, resp), let remove = unsafe Self.facts(.srem, resp)

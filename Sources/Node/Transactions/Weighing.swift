@@ -208,7 +208,6 @@ extension Shard {
             return true
         }
         unsafe transaction.pointee.held = 0
-        let resp = unsafe resp
         unsafe resp.pointee.waitingWriters.append(transaction)
         for (shard, _) in unsafe transaction.pointee.claims {
             unsafe askRelease(transaction.pointee.id, of: shard)
@@ -263,7 +262,6 @@ extension Shard {
             transactions.longWriters -= 1
             transactions.longUsers.remove(user)
         }
-        let resp = unsafe resp
         for place in unsafe resp.pointee.waitingWriters.indices
         where unsafe resp.pointee.waitingWriters[place].pointee.asker.principal == user {
             let next = unsafe resp.pointee.waitingWriters.remove(at: place)
@@ -275,7 +273,6 @@ extension Shard {
     mutating func unblockWriters() {
         transactions.blocksLongWriters = false
         transactions.blocksAllWriters = false
-        let resp = unsafe resp
         let waiting = unsafe resp.pointee.waitingWriters
         unsafe resp.pointee.waitingWriters.removeAll()
         for place in unsafe waiting.indices { unsafe pause(waiting[place]) }

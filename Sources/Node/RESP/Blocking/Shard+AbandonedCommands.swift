@@ -54,7 +54,6 @@ extension Shard {
             return sendAbandoned(shard, Message.Abandoned(isQuestion: false, ticket: about.ticket))
         }
         endWaiting(about.ticket, of: shard)
-        let resp = unsafe resp
         for place in unsafe resp.pointee.longCommands.indices {
             let long = unsafe resp.pointee.longCommands[place]
             if unsafe long.pointee.asker == shard && long.pointee.head.ticket == about.ticket {

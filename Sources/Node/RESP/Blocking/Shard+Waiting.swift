@@ -88,7 +88,6 @@ extension Shard {
 
     @inline(never)
     private mutating func serveLines() {
-        let resp = unsafe resp
         guard unsafe !resp.pointee.isServingWaiting, store.journalMark.transaction == 0 else {
             return
         }
@@ -112,7 +111,6 @@ extension Shard {
     private mutating func serve(_ key: WaitingClients.WaitingKey) {
         // A client that blocked before its table became strong would pop without agreement.
         if store.isStrong(key.table) { return }
-        let resp = unsafe resp
         // Elements stay reserved for clients that were already woken, until those decline them.
         var promised = 0
         for number in unsafe resp.pointee.waiting.line(key) {
@@ -201,7 +199,6 @@ extension Shard {
         guard let asker = unsafe RESPNumber.integer(words[1]),
             let ticket = unsafe UInt64(String(decoding: words[2], as: UTF8.self))
         else { return }
-        let resp = unsafe resp
         switch context.step {
         case .wait:
             let keys = (3..<words.count).map {
@@ -221,7 +218,6 @@ extension Shard {
 
     /// Takes a client out of this shard's queues. Its reply is `error`, or else that of a timeout.
     mutating func endWaiting(_ ticket: UInt64, of asker: Int, error: [UInt8]? = nil) {
-        let resp = unsafe resp
         guard let client = unsafe resp.pointee.waiting.remove(asker: asker, ticket: ticket),
             // The client's reply slot stays reserved until it gets a reply.
             client.command != nil
@@ -292,7 +288,6 @@ extension Shard {
 
     /// Saves the command of a transaction whose client keeps waiting, for the retry.
     mutating func park(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
-        let resp = unsafe resp
         let ticket = unsafe transaction.pointee.ticket
         let untilMs = unsafe transaction.pointee.waitsUntilMs ?? 0
         countWaiting(1)
@@ -318,7 +313,6 @@ extension Shard {
     /// out.
     mutating func tendWaiting() {
         resumePaused()
-        let resp = unsafe resp
         if unsafe resp.pointee.waiting.hasLeaving {
             unsafe resp.pointee.waiting.tidy(keyCount: WaitingClients.tidiedKeysPerTurn)
         }
@@ -354,7 +348,6 @@ extension Shard {
     }
 
     private mutating func tryAgain(_ ticket: UInt64) {
-        let resp = unsafe resp
         guard let parked = unsafe resp.pointee.parked[ticket] else { return }
         switch claimHome() {
         case .here: break
@@ -404,7 +397,6 @@ extension Shard {
                 .leave, ticket, error.map { [Array($0.utf8)] } ?? [], to: Int(target) - 1)
             return true
         }
-        let resp = unsafe resp
         guard let parked = unsafe resp.pointee.parked.removeValue(forKey: ticket) else {
             return false
         }
@@ -422,7 +414,6 @@ extension Shard {
         let target = unsafe mail.pending.places[Int(place)].waitsOn
         let ticket = mail.pending.ticket(place)
         if target > 0 { return sendWaitNotice(.leave, ticket, [], to: Int(target) - 1) }
-        let resp = unsafe resp
         guard let parked = unsafe resp.pointee.parked.removeValue(forKey: ticket) else { return }
         countWaiting(-1)
         unsafe resp.pointee.waiting.remove(asker: Self.ownClock, ticket: ticket)

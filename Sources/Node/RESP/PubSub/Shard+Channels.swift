@@ -35,7 +35,6 @@ extension Shard {
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
             if !mayListen(line) {
                 line.flags.insert(.closeAfterReply)
-                let resp = unsafe resp
                 return unsafe resp.pointee.out.error("ERR max number of clients reached")
             }
             for place in 1..<max(1, words.count) {
@@ -48,7 +47,6 @@ extension Shard {
             unsafe confirm(session, facts.command, words[place])
         }
         guard words.count == 1 else { return }
-        let resp = unsafe resp
         let own = unsafe Self.own(session, kind)
         if own.count == 0 { unsafe confirm(session, facts.command, nil) }
         while let name = unsafe resp.pointee.channels.firstName(of: own.subscriber) {
@@ -63,7 +61,6 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
         _ name: UnsafeRawBufferPointer, _ kind: Channels.Kind
     ) {
-        let resp = unsafe resp
         var own = unsafe Self.own(session, kind)
         let isCompared = unsafe kind == .pattern && !Channels.isBeginning(name)
         let cost = unsafe resp.pointee.channels.cost(
@@ -108,7 +105,6 @@ extension Shard {
         _ kind: Channels.Kind
     ) {
         var own = unsafe Self.own(session, kind)
-        let resp = unsafe resp
         let freed = unsafe resp.pointee.channels.unsubscribe(
             own.subscriber, from: name, kind: kind)
         guard freed > 0 else { return }
@@ -141,7 +137,6 @@ extension Shard {
     /// Ends all subscriptions of a connection. Nothing is delivered from now on, but thousands of
     /// subscriptions are removed over the following turns.
     mutating func dropSubscriptions(_ session: UnsafeMutablePointer<RESPSession>) {
-        let resp = unsafe resp
         unsafe resp.pointee.channels.leave(session.pointee.channels.subscriber)
         unsafe resp.pointee.channels.leave(session.pointee.patterns.subscriber)
         unsafe session.pointee.channels = Channels.Own()
@@ -154,7 +149,6 @@ extension Shard {
     /// Removes some of the subscriptions whose connections are closed.
     mutating func endSubscriptions() {
         guard unsafe resp.pointee.channels.hasLeaving else { return }
-        let resp = unsafe resp
         let freed = unsafe resp.pointee.channels.takeApart(most: Self.endedPerTurn)
         if freed > 0 { clientMemory.release(freed) }
     }
@@ -163,7 +157,6 @@ extension Shard {
         _ session: UnsafeMutablePointer<RESPSession>, _ command: RESPCommand,
         _ name: UnsafeRawBufferPointer?
     ) {
-        let resp = unsafe resp
         unsafe resp.pointee.out.version = session.pointee.context.version
         unsafe resp.pointee.out.push(3)
         unsafe resp.pointee.out.bulk(command.rawValue)
@@ -184,7 +177,6 @@ extension Shard {
     /// place of replies, so only a few commands are allowed. False: the error has been written, or
     /// the reply to PING.
     mutating func isAllowedWhileSubscribed(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
-        let resp = unsafe resp
         switch facts.command {
         case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe,
             .quit, .reset:
@@ -236,7 +228,6 @@ extension Shard {
     private mutating func deliverSharded(
         _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer
     ) -> Int {
-        let resp = unsafe resp
         var delivered = 0
         var next = unsafe resp.pointee.channels.firstSubscription(of: channel, kind: .sharded)
         while next != Channels.none {
@@ -270,7 +261,6 @@ extension Shard {
         _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer,
         where mayRead: (Asker) -> Bool
     ) -> Int {
-        let resp = unsafe resp
         guard unsafe !resp.pointee.channels.isEmpty else { return 0 }
         var delivered = 0
         var next = unsafe resp.pointee.channels.firstSubscription(of: channel)
@@ -327,7 +317,6 @@ extension Shard {
         else { return }
         guard line.blockCount < Self.waitingBlocksMax, hasReplyRoom(line)
         else { return close(line) }
-        let resp = unsafe resp
         unsafe resp.pointee.pushed.removeAll()
         unsafe resp.pointee.pushed.version = session.pointee.context.version
         unsafe write(&resp.pointee.pushed)
@@ -339,7 +328,6 @@ extension Shard {
 
     mutating func pubsubCommand(_ words: RESPWords, into out: inout RESPWriter) {
         guard let row = out.subcommand(of: .pubsub, words) else { return }
-        let resp = unsafe resp
         switch row.name {
         case "channels", "shardchannels":
             let start = out.count

@@ -142,7 +142,6 @@ extension Shard {
 
     /// Notifies the clients of all shards of the keys that changed in this turn.
     mutating func sendInvalidations() {
-        let resp = unsafe resp
         guard unsafe !resp.pointee.invalidated.isEmpty else { return }
         let keys = unsafe resp.pointee.invalidated
         unsafe resp.pointee.invalidated = InvalidatedKeys()
@@ -299,7 +298,6 @@ extension Shard {
             // Tracking was off when EXEC began, so the transaction's reads were not remembered.
             if unsafe session.pointee.lastCommand == .exec { tracking.wantAll() }
             unsafe session.pointee.tracking = tracking
-            let resp = unsafe resp
             unsafe resp.pointee.trackers.insert(line.number)
             countTrackers(1)
         }
@@ -309,7 +307,6 @@ extension Shard {
     mutating func stopTracking(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
         guard unsafe session.pointee.tracking != nil else { return }
         unsafe session.pointee.tracking = nil
-        let resp = unsafe resp
         unsafe resp.pointee.trackers.remove(line.number)
         countTrackers(-1)
     }

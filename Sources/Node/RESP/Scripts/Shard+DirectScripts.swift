@@ -39,7 +39,6 @@ extension Shard {
         }
         store.journalMark = JournalMark(transaction: context.transaction)
         let event = runLocalCommands(of: run, facts, words, needsAll: needsAll)
-        let resp = unsafe resp
         unsafe resp.pointee.out.version = context.version
         if event == .ended, unsafe run.machine.replyBytes.count <= ReplyMemory.copiedBytesMax {
             store.releaseJournalRoom(reservedBytes)
@@ -139,7 +138,6 @@ extension Shard {
         _ run: ScriptRun, _ line: Line, _ queue: CommandQueue, _ claim: KeyLocks.Claim,
         reservedBytes: Int
     ) {
-        let resp = unsafe resp
         let mark = store.journalMark
         store.journalMark = JournalMark()
         store.noteUncommitted(mark)

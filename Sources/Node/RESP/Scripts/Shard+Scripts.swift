@@ -89,7 +89,6 @@ extension Shard {
     private mutating func script(
         _ command: RESPCommand, _ words: RESPWords
     ) -> Result<ScriptText, ScriptHeader.Mistake> {
-        let resp = unsafe resp
         let word = unsafe words[1]
         let forgotten = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
         if let (last, known) = unsafe resp.pointee.lastScript, known == forgotten {
@@ -271,7 +270,6 @@ extension Shard {
                 _ = unsafe transaction.pointee.heldReplies.grow(by: reply.count, isNeeded: true)
                 unsafe transaction.pointee.replies[number] = reply
                 unsafe transaction.pointee.script = nil
-                let resp = unsafe resp
                 unsafe resp.pointee.machines.give(run.machine)
                 return true
             }
@@ -334,7 +332,6 @@ extension Shard {
                 ))
         }
         let owner = context.asker.principal
-        let resp = unsafe resp
         let forgotten = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
         let machine =
             unsafe resp.pointee.machines.take(owner, forgotten: forgotten)
@@ -386,7 +383,6 @@ extension Shard {
     /// Decides how to handle the command that a script has called.
     mutating func verdict(_ run: ScriptRun) -> ScriptVerdict {
         let words = run.machine.words
-        let resp = unsafe resp
         let facts = unsafe resp.pointee.lookup.find(words[0])
         if run.machine.asksForPermission {
             guard let facts else {

@@ -52,7 +52,6 @@ extension Shard {
                 event = run.machine.run()
             case .outOfRoom: return dropDraft(.outOfMemory)
             case .ended:
-                let resp = unsafe resp
                 unsafe resp.pointee.machines.give(run.machine)
                 return run.machine.reply
             }

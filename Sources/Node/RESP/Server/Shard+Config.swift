@@ -41,7 +41,6 @@ extension Shard {
     }
 
     mutating func config(_ words: RESPWords, into out: inout RESPWriter) {
-        let name = unsafe words[1]
         guard let row = out.subcommand(of: .config, words) else { return }
         switch row.name {
         case "get":

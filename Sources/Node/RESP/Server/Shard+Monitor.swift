@@ -16,7 +16,6 @@ extension Shard {
         _ hooks: CommandHooks, _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
         _ facts: CommandFacts, _ words: RESPWords
     ) -> HookVerdict {
-        let resp = unsafe resp
         if hooks.contains(.trackers) { unsafe trackReads(session, facts, words) }
         if hooks.contains(.paused), unsafe isPaused(session, facts, words) {
             // A command that was copied out of the input cannot be retried.
@@ -102,7 +101,6 @@ extension Shard {
     private mutating func pause(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
         guard unsafe !session.pointee.isPaused else { return }
         unsafe session.pointee.isPaused = true
-        let resp = unsafe resp
         unsafe resp.pointee.paused.append(line.number)
         unsafe state.pointee.blockedClients.add(1, ordering: .relaxed)
     }
@@ -117,7 +115,6 @@ extension Shard {
 
     mutating func resumePaused() {
         guard let endsMs = pauseEndsMs, turn.nowMs >= endsMs else { return }
-        let resp = unsafe resp
         let paused = unsafe resp.pointee.paused
         unsafe resp.pointee.paused = []
         unsafe state.pointee.blockedClients.subtract(paused.count, ordering: .relaxed)
@@ -168,7 +165,6 @@ extension Shard {
     ) {
         if unsafe !session.pointee.isMonitor {
             unsafe session.pointee.isMonitor = true
-            let resp = unsafe resp
             unsafe resp.pointee.monitors.insert(line.number)
             let redisAdmin = unsafe state.pointee.redisAdmin
             redisAdmin.monitors.add(1, ordering: .relaxed)
@@ -180,7 +176,6 @@ extension Shard {
     mutating func stopMonitoring(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
         guard unsafe session.pointee.isMonitor else { return }
         unsafe session.pointee.isMonitor = false
-        let resp = unsafe resp
         unsafe resp.pointee.monitors.remove(line.number)
         let redisAdmin = unsafe state.pointee.redisAdmin
         if redisAdmin.monitors.subtract(1, ordering: .sequentiallyConsistent).newValue == 0 {

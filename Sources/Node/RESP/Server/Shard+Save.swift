@@ -12,7 +12,6 @@ extension Shard {
     /// SAVE: requests a dump, and replies once the dump is written. Other clients are served
     /// meanwhile. Later commands on this connection wait, as in Redis.
     mutating func save(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
-        let resp = unsafe resp
         guard let dump = store.durability.dumper?.request(at: turn.nowMs, libraries: libraryTexts)
         else {
             return unsafe resp.pointee.out.error(Self.isSaving)
@@ -28,7 +27,6 @@ extension Shard {
 
     /// Replies to the clients whose dumps have ended.
     mutating func answerSaves() {
-        let resp = unsafe resp
         guard unsafe !resp.pointee.saves.isEmpty, let dumper = store.durability.dumper else {
             return
         }
