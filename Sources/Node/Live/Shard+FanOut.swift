@@ -76,10 +76,6 @@ extension Shard {
         unsafe live.subscribers.queue.append(.page(head.memory))
     }
 
-    mutating func receiveLost(from shard: Int) {
-        live.subscribers.queue.append(.lost(from: shard))
-    }
-
     private mutating func enqueue(_ frame: UnsafeMutablePointer<Frame>) {
         unsafe frame.pointee.queuedMs = turn.nowMs
         unsafe live.subscribers.queue.append(.event(frame))

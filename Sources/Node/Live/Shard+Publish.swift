@@ -148,17 +148,15 @@ extension Shard {
             change.entry.seq <= live.publisher.deliveredSeq
         {
             answerWaiting(target, before: change.entry.seq)
-            if isInterested(target, change.entry.interest), !post(change, to: target) {
+            if change.entry.interest.contains(target % ShardSet.shardsMax),
+                !post(change, to: target)
+            {
                 live.publisher.outlets[target].cursor = cursor
                 return
             }
             store.feed.recent.advance(&cursor, over: change)
         }
         isCaughtUp(target)
-    }
-
-    private mutating func isInterested(_ target: Int, _ interest: ShardSet) -> Bool {
-        interest.contains(target % ShardSet.shardsMax)
     }
 
     private mutating func answerWaiting(_ target: Int, before seq: UInt64) {

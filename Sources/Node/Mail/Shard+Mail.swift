@@ -421,7 +421,7 @@ extension Shard {
         case .ask: unsafe receiveAsk(message, from: shard)
         case .catchUpPage: unsafe receiveCatchUpPage(message)
         case .event: unsafe receiveEvent(message, from: shard)
-        case .lost: receiveLost(from: shard)
+        case .lost: live.subscribers.queue.append(.lost(from: shard))
         case .command: unsafe receiveCommand(message, from: shard)
         case .order: unsafe receiveOrder(message, from: shard)
         case .survey: unsafe receiveSurvey(message)

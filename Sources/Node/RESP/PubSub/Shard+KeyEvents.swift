@@ -7,10 +7,6 @@ import Wire
 
 /// Keyspace notifications: a message for each change, on channels that clients subscribe to.
 extension Shard {
-    var notifiedEvents: String {
-        store.keyEvents.text
-    }
-
     /// Sets `notify-keyspace-events` and stores it for later restarts. False: the text has a letter
     /// that Redis does not know.
     mutating func setNotifiedEvents(_ text: String) -> Bool {

@@ -27,7 +27,7 @@ extension Shard {
             // Dumps are written only on request. The log is always written.
             ("save", ""), ("stop-writes-on-bgsave-error", "no"), ("appendonly", "yes"),
             ("appendfsync", store.durability.policy.rawValue), ("timeout", "0"),
-            ("notify-keyspace-events", notifiedEvents), ("bind", "\(facts.address)"),
+            ("notify-keyspace-events", store.keyEvents.text), ("bind", "\(facts.address)"),
             ("replicaof", ""), ("slaveof", ""), ("requirepass", ""), ("daemonize", "no"),
             ("cluster-enabled", "no"),
             ("maxmemory-policy", store.limits.evicts ? "allkeys-lru" : "noeviction"),
