@@ -145,11 +145,11 @@ let package = Package(
             path: "Tests/Support/FaultyServer", swiftSettings: testing),
 
         tests("BenchTests", ["Bench", "FaultyServer", "TestClient"]),
-        tests("MachineTests", ["Machine", "crash-probe"]),
+        tests("MachineTests", ["Machine", "crash-probe", "TestBytes"]),
         tests("WireTests", ["Wire"]),
         tests("ClusterTests", ["Cluster", "Simulation"], exclude: ["flaws.txt"]),
         tests("EngineTests", ["Engine", "Machine", "TLS"]),
-        tests("KeyspaceTests", ["Keyspace"]),
+        tests("KeyspaceTests", ["Keyspace", "TestBytes"]),
         tests("JournalTests", ["Journal", "Keyspace", "Simulation", "TestClient", "leash"]),
         tests("TLSTests", ["TLS", "COpenSSL"]),
         tests("HTTP2Tests", ["HTTP2", "CNghttp2", "TestClient"]),

@@ -1,3 +1,4 @@
+import TestBytes
 import Testing
 
 @testable import Keyspace
@@ -125,7 +126,7 @@ import Testing
     @Test func `subscriptions are found by key and by every prefix, in order`() {
         var index = TopicIndex(hashing: hashing, subscriptionsMax: 10_000)
         var model: [(table: TableNumber, isKey: Bool, text: String, number: UInt32)] = []
-        var dice = SplitMix(seed: 5)
+        var dice = SplitMix(state: 5)
         // Up to 24 bytes lie in the index itself, longer ones on the heap.
         let texts =
             ["", "a", "ab", "abc", "abcd", "b", "ba"]
@@ -292,19 +293,5 @@ import Testing
             let text = recent.look(&cursor).map { String(decoding: $0.text, as: UTF8.self) }
             #expect(text == "next", "\(round)")
         }
-    }
-}
-
-/// A sequence of numbers that a seed brings back.
-private struct SplitMix {
-    var state: UInt64
-
-    init(seed: UInt64) { state = seed }
-
-    mutating func next() -> UInt64 {
-        state &+= 0x9E37_79B9_7F4A_7C15
-        var word = (state ^ state >> 30) &* 0xBF58_476D_1CE4_E5B9
-        word = (word ^ word >> 27) &* 0x94D0_49BB_1331_11EB
-        return word ^ word >> 31
     }
 }

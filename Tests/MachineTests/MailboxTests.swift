@@ -1,4 +1,5 @@
 import Glibc
+import TestBytes
 import Testing
 
 @testable import Machine

@@ -52,6 +52,8 @@ public struct SplitMix: RandomNumberGenerator {
         return mixed ^ mixed >> 31
     }
 
+    public mutating func below(_ bound: UInt64) -> UInt64 { next() % bound }
+
     public mutating func bytes(upTo count: Int, from alphabet: [UInt8]) -> [UInt8] {
         (0..<Int.random(in: 0...count, using: &self)).map { _ in
             alphabet.randomElement(using: &self) ?? 0
