@@ -255,7 +255,6 @@ import Synchronization
     }
 
     private func settleAccounts() {
-        let figures = unsafe self.figures
         let taken = takenPerKey()
         for index in 0..<plan.listeners {
             let slot = unsafe slots + index
@@ -317,7 +316,6 @@ import Synchronization
     }
 
     private mutating func readOnce(_ index: Int) {
-        let figures = unsafe self.figures
         let slot = unsafe slots + index
         var arrivedNs: UInt64 = 0
         let count = unsafe receive(slot.pointee.fd, arrivedNs: &arrivedNs)
@@ -401,7 +399,6 @@ import Synchronization
         _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ bytes: UnsafeMutablePointer<UInt8>,
         _ count: Int, _ moment: Moment
     ) -> Int {
-        let figures = unsafe self.figures
         let step = unsafe slot.pointee.stream.next(bytes, count)
         if let retryMs = step.retryMs { unsafe slot.pointee.retryMs = retryMs }
         switch step.kind {
@@ -423,7 +420,6 @@ import Synchronization
         _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ bytes: UnsafeMutablePointer<UInt8>,
         _ count: Int, _ moment: Moment
     ) -> Int {
-        let figures = unsafe self.figures
         let step = unsafe slot.pointee.webSocket.next(bytes, count)
         switch step.kind {
         case .needMore, .close: break
@@ -460,7 +456,6 @@ import Synchronization
     private func note(
         _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ message: LiveMessage, _ moment: Moment
     ) {
-        let figures = unsafe self.figures
         if message.idCount > 0 { unsafe keep(message, slot, index) }
         switch message.kind {
         case .change: break
@@ -513,7 +508,6 @@ import Synchronization
     private func time(
         _ stamp: Stamp, newestBefore: UInt32, isNew: Bool, _ moment: Moment, _ log: EventLog
     ) {
-        let figures = unsafe self.figures
         let (nowNs, arrivedNs) = (moment.nowNs, moment.arrivedNs)
         let tookNs = nowNs > stamp.sentNs ? nowNs - stamp.sentNs : 0
         unsafe figures.pointee.delivery.record(tookNs)
@@ -558,7 +552,6 @@ import Synchronization
     // MARK: Connections
 
     private mutating func open(_ index: Int) throws(SystemError) {
-        let figures = unsafe self.figures
         let slot = unsafe slots + index
         unsafe slot.pointee.retryNs = retryTime(slot)
         let fd: Int32
@@ -595,7 +588,6 @@ import Synchronization
     /// Writes the prepared request to the buffer, and adds the id to resume from if there is one.
     private func ask(_ slot: UnsafeMutablePointer<Slot>, _ index: Int) -> Int {
         unsafe request.write(to: buffer, key: slot.pointee.key)
-        let figures = unsafe self.figures
         if unsafe slot.pointee.isSettled { unsafe figures.pointee.reconnects += 1 }
         guard unsafe slot.pointee.idCount > 0 else { return request.count }
         unsafe figures.pointee.resumed += 1
@@ -620,7 +612,6 @@ import Synchronization
 
     /// Closes an ended stream. The listener reconnects after a delay, as a browser does.
     private mutating func ended(_ index: Int) {
-        let figures = unsafe self.figures
         let slot = unsafe slots + index
         unsafe close(slot.pointee.fd)
         unsafe slot.pointee.fd = -1

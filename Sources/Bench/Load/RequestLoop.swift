@@ -243,7 +243,6 @@ import Synchronization
     /// Records the wait of unanswered requests as their latency. Omitting them would flatter the
     /// server.
     private mutating func finish(_ nowNs: UInt64) {
-        let figures = unsafe self.figures
         for index in 0..<plan.connections where unsafe slots[index].owed > 0 {
             unsafe figures.pointee.unfinished += UInt64(slots[index].owed)
             giveUp(UInt32(index), nowNs)
@@ -294,7 +293,6 @@ import Synchronization
         _ slot: UnsafeMutablePointer<Slot>, _ index: UInt32, _ bytes: UnsafePointer<UInt8>,
         _ count: Int
     ) {
-        let figures = unsafe self.figures
         let nowNs = Clock.monotonicNs()
         unsafe figures.pointee.bytesIn &+= UInt64(count)
         let carry = unsafe carries + Int(index) * Self.carryBytes
@@ -326,7 +324,6 @@ import Synchronization
     private mutating func answered(
         _ slot: UnsafeMutablePointer<Slot>, _ index: UInt32, _ nowNs: UInt64
     ) {
-        let figures = unsafe self.figures
         let request = unsafe pending[Int(index) * plan.pipeline + Int(slot.pointee.next)]
         unsafe slot.pointee.next &+= 1
         unsafe slot.pointee.owed &-= 1
@@ -368,7 +365,6 @@ import Synchronization
     /// Marks a connection as free. It sends its next batch at once in a closed loop, otherwise when
     /// a request is due.
     private mutating func isFree(_ index: UInt32, _ nowNs: UInt64) {
-        let figures = unsafe self.figures
         let slot = unsafe slots + Int(index)
         if unsafe slot.pointee.isSending {
             unsafe slot.pointee.isFreeAfterSend = true
@@ -395,7 +391,6 @@ import Synchronization
     /// Sends due requests on free connections, in batches up to the pipeline depth. Returns the
     /// current time, because sending takes a while.
     private mutating func sendDue(_ earlierNs: UInt64) -> UInt64 {
-        let figures = unsafe self.figures
         var nowNs = earlierNs
         while idleCount > 0, arrivals.nextNs <= nowNs, arrivals.nextNs < untilNs, !isSpent {
             idleCount -= 1
@@ -478,7 +473,6 @@ import Synchronization
     // MARK: Connections
 
     private mutating func open(_ index: UInt32) throws(SystemError) {
-        let figures = unsafe self.figures
         let fd: Int32
         do throws(SystemError) {
             fd = try peer.connect(number: plan.thread * plan.connections + Int(index))
@@ -506,7 +500,6 @@ import Synchronization
     /// Handles a connection that the server closed or that broke. This completes a reply that has
     /// no length.
     private mutating func ended(_ index: UInt32) {
-        let figures = unsafe self.figures
         let slot = unsafe slots + Int(index)
         guard unsafe slot.pointee.state == .open else { return }
         if plan.language == .http, unsafe slot.pointee.http.endsWithConnection,
@@ -520,7 +513,6 @@ import Synchronization
     }
 
     private mutating func violated(_ index: UInt32) {
-        let figures = unsafe self.figures
         unsafe figures.pointee.violations += 1
         unsafe figures.pointee.lost += UInt64(slots[Int(index)].owed)
         close(index)
@@ -541,7 +533,6 @@ import Synchronization
 
     /// Abandons a connection's pending requests. Their wait so far counts as their latency.
     private mutating func giveUp(_ index: UInt32, _ nowNs: UInt64) {
-        let figures = unsafe self.figures
         let slot = unsafe slots + Int(index)
         while unsafe slot.pointee.owed > 0 {
             let request = unsafe pending[Int(index) * plan.pipeline + Int(slot.pointee.next)]
@@ -560,7 +551,6 @@ import Synchronization
     }
 
     private mutating func sweep(_ nowNs: UInt64) {
-        let figures = unsafe self.figures
         sweepAtNs = nowNs + Self.sweepNs
         for index in 0..<plan.connections {
             let slot = unsafe slots + index
