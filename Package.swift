@@ -154,7 +154,7 @@ let package = Package(
         tests("TLSTests", ["TLS", "COpenSSL"]),
         tests("HTTP2Tests", ["HTTP2", "CNghttp2", "TestClient"]),
         tests("CompressionTests", ["Compression", "TestClient"]),
-        tests("IdentityTests", ["Identity", "Wire"]),
+        tests("IdentityTests", ["Identity", "Wire", "TestBytes"]),
         tests("StorageTests", ["Storage", "TestBytes"]),
         tests("RedisCommandsTests", ["RedisCommands"]),
         tests("HTTPAPITests", ["HTTPAPI", "Reference", "TestBytes"]),

@@ -1,3 +1,4 @@
+import TestBytes
 import Testing
 
 @testable import Identity
@@ -503,7 +504,7 @@ extension Logins.Verdict {
     /// Names, secrets and addresses at random, people who leave, a store that refuses now and then.
     @Test(arguments: 0..<UInt64(40))
     func `in any crowd everybody is answered once, and truly`(_ round: UInt64) {
-        var random = Generator(state: round)
+        var random = SplitMix(state: round)
         var office = Office { $0.attemptsMax = 12 }
         var asked: [UInt64: (user: String, secret: String)] = [:]
         func check(_ asker: UInt64, _ verdict: Logins.Verdict, _ owners: [String: String]) {
@@ -543,18 +544,5 @@ extension Logins.Verdict {
         for (asker, verdict) in office.answers() { check(asker, verdict, office.owners) }
         #expect(asked.isEmpty, "\(asked.count) were never answered")
         #expect(office.logins.waitingCount == 0)
-    }
-}
-
-/// SplitMix64 (Steele, Lea and Flood, 2014).
-private struct Generator {
-    var state: UInt64
-
-    mutating func next() -> UInt64 {
-        state &+= 0x9e37_79b9_7f4a_7c15
-        var word = state
-        word = (word ^ word >> 30) &* 0xbf58_476d_1ce4_e5b9
-        word = (word ^ word >> 27) &* 0x94d0_49bb_1331_11eb
-        return word ^ word >> 31
     }
 }
