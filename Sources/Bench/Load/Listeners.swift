@@ -28,12 +28,6 @@ extension Listeners {
         return sum
     }
 
-    func merged() -> ListenerFigures {
-        var all = ListenerFigures()
-        for place in 0..<count { unsafe all.merge(figures[place]) }
-        return all
-    }
-
     /// Records the latency of the slowest listener, for each measured event that all listeners
     /// received.
     func lastListeners(

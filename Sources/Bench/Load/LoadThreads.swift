@@ -1,6 +1,7 @@
 /// What the main thread reads of the figures of any load thread.
 protocol LoadFigures: ~Copyable {
     init()
+    mutating func merge(_ other: borrowing Self)
     var progressSoFar: UInt64 { get }
     var failure: String? { get }
 }
@@ -42,5 +43,12 @@ protocol LoadFigures: ~Copyable {
             if let failure = unsafe figures[place].failure { return failure }
         }
         return nil
+    }
+
+    /// The combined counters of all threads. Call this after `join`.
+    func merged() -> Figures {
+        var all = Figures()
+        for place in 0..<count { unsafe all.merge(figures[place]) }
+        return all
     }
 }

@@ -110,13 +110,6 @@ extension Senders {
         return senders
     }
 
-    /// The combined counters of all threads. Call this after `join`.
-    func merged() -> ThreadFigures {
-        var all = ThreadFigures()
-        for place in 0..<count { unsafe all.merge(figures[place]) }
-        return all
-    }
-
     /// The processor share of the busiest thread.
     var busiest: Double {
         var most = 0.0
