@@ -19,7 +19,6 @@ struct ServerFigures: Equatable {
     private(set) var groupSocketMemory: UInt64?
     /// The kernel's tables and TCP's buffers on the whole machine, for servers without a group.
     var machineKernelMemory: UInt64?
-    var threads: Int?
 
     private static let pageBytes: UInt64 = 4096
 
@@ -42,7 +41,6 @@ struct ServerFigures: Equatable {
             if let own = Self.kilobytes("RssAnon:", status) {
                 ownMemory = own + (Self.kilobytes("RssShmem:", status) ?? 0)
             }
-            threads = Self.field("Threads:", status).flatMap { Int($0) }
         }
         // The process name in parentheses may contain any character, so parsing begins after it.
         guard let stat = SmallFile.text("/proc/\(pid)/stat"), let end = stat.lastIndex(of: ")")

@@ -174,7 +174,6 @@ async def httpx_sse_reads_a_stream_and_resumes():
 
 
 async def a_restart_tells_listeners_goodbye_and_keeps_what_was_written():
-    global alice
     node.put("/kept/key/k", "before", alice)
     socket = await WS("/kept/subscribe/k")
     last = (await hear(socket))["id"]
