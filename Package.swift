@@ -146,7 +146,7 @@ let package = Package(
 
         tests("BenchTests", ["Bench", "FaultyServer", "TestClient"]),
         tests("MachineTests", ["Machine", "crash-probe", "TestBytes"]),
-        tests("WireTests", ["Wire"]),
+        tests("WireTests", ["Wire", "TestBytes"]),
         tests("ClusterTests", ["Cluster", "Simulation"], exclude: ["flaws.txt"]),
         tests("EngineTests", ["Engine", "Machine", "TLS"]),
         tests("KeyspaceTests", ["Keyspace", "TestBytes"]),
