@@ -308,7 +308,7 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
             case .environment: break
             }
             for name in option.environment {
-                #expect(complaint([], [name: "something"])?.contains("not carried out") == true)
+                #expect(complaint([], [name: "something"])?.contains("not implemented") == true)
             }
         }
     }
