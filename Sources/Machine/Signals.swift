@@ -1,3 +1,4 @@
+import CMachine
 import Glibc
 
 /// The signals that end a node, and SIGHUP, which renews its certificate. They are blocked in every thread, and only the main thread waits
