@@ -2,8 +2,8 @@ import Keyspace
 import Machine
 
 extension Store {
-    /// When the store next has work, if no request comes before: an expiry, a late event, a clearing
-    /// or the journal.
+    /// When the store next has work, if no request comes before: an expiry, a late event, a clearing,
+    /// the journal or a snapshot.
     public var nextDueMs: UInt64? {
         mutating get {
             var due = clearingDueMs
@@ -17,7 +17,7 @@ extension Store {
             guard let journal = unsafe journal else { return due }
             // Requests that continued after the commit point may have written to the journal.
             if unsafe journal.pointee.hasUnwritten { return 0 }
-            return unsafe earlier(due, journal.pointee.nextDueMs)
+            return unsafe earlier(earlier(due, nextTimedSnapshotMs), journal.pointee.nextDueMs)
         }
     }
 

@@ -120,6 +120,7 @@ extension Shard {
         metrics.shown.countTurn(ns: ns, requests: requests)
     }
 
+    @inline(__always)
     private mutating func publishCounters() {
         metrics.counters.keyspaceHits = store.counts.hits
         metrics.counters.keyspaceMisses = store.counts.misses

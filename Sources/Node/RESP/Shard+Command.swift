@@ -113,7 +113,11 @@ extension Shard {
             if target == number, !hasLocks, !isLong(facts, words, context) {
                 let resp = unsafe resp
                 unsafe resp.pointee.out.version = session.pointee.context.version
-                unsafe execute(facts, words, session.pointee.context, into: &resp.pointee.out)
+                if facts.command == .get, !isMeasured(facts) {
+                    unsafe executeGet(facts, words, context, into: &resp.pointee.out)
+                } else {
+                    unsafe execute(facts, words, session.pointee.context, into: &resp.pointee.out)
+                }
                 serveWaiting()
                 return true
             }

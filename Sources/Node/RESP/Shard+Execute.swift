@@ -32,7 +32,6 @@ extension Shard {
             if isTogether { store.beginAtomicWrites() }
             // Commands on data skip `executeWhole`, because a call costs 28 instructions.
             switch facts.command {
-            case .get: withCall(facts, words, context, into: &out) { $0.get() }
             case .set where words.count == 3:
                 withCall(facts, words, context, into: &out) { $0.setPlain() }
             case _ where !facts.flags.isDisjoint(with: [.write, .readonly]):
@@ -47,6 +46,26 @@ extension Shard {
             executeStep(facts, words, context, into: &out)
         }
         store.commandClient = Store.noCommand
+        finishCommand(facts, from: start, &out)
+    }
+
+    /// GET needs little of `execute`, and is the most frequent command.
+    @inline(never)
+    mutating func executeGet(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        into out: inout RESPWriter
+    ) {
+        countCommand(facts)
+        let start = out.count
+        limitReply(facts, context, &out)
+        withCall(facts, words, context, into: &out) { $0.get() }
+        finishCommand(facts, from: start, &out)
+    }
+
+    @inline(__always)
+    private mutating func finishCommand(
+        _ facts: CommandFacts, from start: Int, _ out: inout RESPWriter
+    ) {
         announceChanges()
         out.countMax = 0
         if out.count &- start > ReplyMemory.copiedBytesMax || out.isFull {
@@ -80,7 +99,6 @@ extension Shard {
         case .function: functionCommand(words, into: &out)
         default: withCall(facts, words, context, into: &out) { $0.run() }
         }
-
     }
 
     /// Lends `body` the call of a command whose keys are on this shard.

@@ -157,7 +157,8 @@ import Wire
             if store.tend() { measureKeyspace() }
             tendCluster()
             store.continueClearing()
-            continueSnapshots()
+            snapshots.isActive = store.hasWalk
+            if snapshots.isActive { continueSnapshots() }
             announceChanges()
             // The commit point: no reply that reveals a write leaves before this line.
             commit()
@@ -194,14 +195,13 @@ import Wire
         if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }
         if hasLongCommands || hasTransactionWork || hasWaitingWork { return 0 }
         if store.hasChangedKeys { return 0 }
-        if store.hasUpkeep || snapshotsContinue || hasDecided() { return 0 }
+        if store.hasUpkeep || (snapshots.isActive && snapshotsContinue) || hasDecided() { return 0 }
         if unsafe resp.pointee.channels.hasLeaving { return 0 }
         var wakeMs = earlier(transportDueMs, store.nextDueMs)
         if hasBacklog() || mail.awaitsMailRoom {
             wakeMs = earlier(wakeMs, turn.nowMs + Self.backlogRetryMs)
         }
         wakeMs = earlier(wakeMs, earlier(waitingDueMs, clusterDueMs))
-        if !isLoading { wakeMs = earlier(wakeMs, store.nextTimedSnapshotMs) }
         wakeMs = earlier(wakeMs, accounts.nextDueMs)
         let timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
         guard unsafe state.pointee.shardCount > 1 else { return timeout }

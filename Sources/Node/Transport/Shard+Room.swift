@@ -204,14 +204,16 @@ extension Shard {
     @inline(__always)
     var transportDueMs: UInt64? {
         mutating get {
-            var due = earlier(transport.timers.nextDeadlineMs, transport.corkDueMs)
-            due = earlier(due, earlier(transport.acceptRetryMs, transport.giveBackDueMs))
+            var due = min(
+                min(transport.timers.nextDeadlineMs ?? .max, transport.corkDueMs ?? .max),
+                min(transport.acceptRetryMs ?? .max, transport.giveBackDueMs ?? .max))
             if transport.runnable.count > 0, transport.pool.isExhausted {
-                due = earlier(due, turn.nowMs + Self.exhaustedRetryMs)
+                due = min(due, turn.nowMs + Self.exhaustedRetryMs)
             }
-            if !transport.room.waiters.isEmpty { due = earlier(due, replyMemory.retryMs) }
-            if replyMemory.isWanted { due = earlier(due, transport.stalledCheckMs) }
-            return replyMemory.texts.isEmpty ? due : earlier(due, replyMemory.texts.dueMs)
+            if !transport.room.waiters.isEmpty { due = min(due, replyMemory.retryMs) }
+            if replyMemory.isWanted { due = min(due, transport.stalledCheckMs) }
+            if !replyMemory.texts.isEmpty { due = min(due, replyMemory.texts.dueMs) }
+            return due == .max ? nil : due
         }
     }
 }

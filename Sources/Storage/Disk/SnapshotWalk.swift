@@ -109,6 +109,15 @@ extension Store {
         return startNs
     }
 
+    /// Whether a snapshot or a dump is running or due. One cheap question for most turns.
+    public var hasWalk: Bool {
+        let signals = unsafe durability.signals
+        if snapshot.stage != .none || dump.isWalking { return true }
+        return unsafe (shard == 0 && nowMs >= snapshot.nextMs)
+            || snapshot.number != signals.pointee.number.load(ordering: .relaxed)
+            || dump.number != signals.pointee.dump.load(ordering: .relaxed)
+    }
+
     /// Whether the snapshot needs the node to begin no long writer, or no writer at all.
     public var snapshotBlocks: (longWriters: Bool, allWriters: Bool) {
         switch snapshot.stage {
@@ -280,7 +289,7 @@ extension Store {
     }
 
     /// When the next periodic snapshot is due. Only shard 0 checks this time.
-    public var nextTimedSnapshotMs: UInt64? {
+    var nextTimedSnapshotMs: UInt64? {
         mutating get { shard == 0 && hasSnapshotWork ? snapshot.nextMs : nil }
     }
 
