@@ -10,6 +10,8 @@ public struct AccountSettings: Sendable {
     var jwtExpirationMs: UInt64 = 3_600_000
     /// nil: there is no admin over the network.
     public var adminPassword: [UInt8]?
+    /// See `Identifier.forLocalAdmin`.
+    public var isLocalMode = false
     public var logins = Logins.Settings()
     /// Proxies that are trusted to report the client's address.
     public var trustedProxies = TrustedProxies([])!
@@ -338,7 +340,7 @@ public enum LoginForm: UInt8 {
         return settings.shared.ends.read { $0.newLogin(of: user, random: random) }
     }
 
-    private func token(
+    func token(
         for id: Identifier, _ name: UserName, login: Identifier? = nil,
         use: TokenUse = .access, token: Identifier = Randomness.identifier(), nowMs: UInt64
     ) -> [UInt8] {

@@ -23,6 +23,8 @@ public enum AccountOrder: BitwiseCopyable {
     case renew(Claims)
     case list(from: Int, limit: Int)
     case change(UserName, Account.State)
+    /// Logs the admin in without a secret. The caller has checked that the request is local.
+    case admitLocalAdmin
 }
 
 /// Ends the client's own login, or all logins of the user.
@@ -99,6 +101,9 @@ extension AccountService {
                 store(end, nowS: nowS, then: .opened(tokens), asker: asker)
             }
             return nil
+        case .admitLocalAdmin:
+            let id = Randomness.identifier().forLocalAdmin
+            return .accepted(token: token(for: .admin, .admin, token: id, nowMs: nowMs))
         case .list(let place, let limit):
             return .users(page(from: place, limit: min(max(1, limit), Self.usersPerPageMax)))
         case .change(let name, let state):

@@ -2,7 +2,7 @@ public import Storage
 public import Keyspace
 
 /// The identity of a stream or a WebSocket, and when it expires.
-public struct Credential: BitwiseCopyable {
+public struct Credential: BitwiseCopyable, Sendable {
     public var asker: Asker
     /// In milliseconds since 1970.
     public var endsAtMs: Int64

@@ -32,7 +32,9 @@ public enum Caller: Equatable {
 }
 
 /// Why a credential is not accepted.
-public enum TokenFault { case missing, noAdmin, noKey, ended, tooManyTopics, refused(TokenRefusal) }
+public enum TokenFault {
+    case missing, noAdmin, notLocal, noKey, ended, tooManyTopics, refused(TokenRefusal)
+}
 
 /// The credential state that all shards share.
 public struct SharedCredentials: Sendable {
@@ -65,6 +67,7 @@ public struct TokenAuthenticator: ~Copyable {
     private var keysSeen = 0
     private var signatures = SignatureVerdicts()
     private let hasAdmin: Bool
+    private let isLocalMode: Bool
     @usableFromInline let shared: SharedCredentials
     private var cache: TokenCache
     private var longTokens: TokenCache
@@ -81,11 +84,12 @@ public struct TokenAuthenticator: ~Copyable {
     init(
         key: [UInt8], formerKey: [UInt8]? = nil, keys: TokenKeys? = nil,
         expectations: ApplicationVerifier.Expectations = .init(), hasAdmin: Bool,
-        shared: SharedCredentials = SharedCredentials(),
+        isLocalMode: Bool = false, shared: SharedCredentials = SharedCredentials(),
         cachedTokensMax: Int = TokenAuthenticator.cachedTokensMax
     ) {
         self.keys = keys
         self.hasAdmin = hasAdmin
+        self.isLocalMode = isLocalMode
         self.shared = shared
         invariant(key.count >= Token.keyBytesMin, "a signing key that is too short")
         verifier = unsafe TokenVerifier(key: key.span.bytes, formerKey: formerKey)!
@@ -102,6 +106,7 @@ public struct TokenAuthenticator: ~Copyable {
         self.init(
             key: settings.jwtKey, formerKey: settings.formerKey, keys: settings.keys,
             expectations: settings.expectations, hasAdmin: settings.adminPassword != nil,
+            isLocalMode: settings.isLocalMode,
             shared: settings.shared)
     }
 
@@ -185,7 +190,10 @@ public struct TokenAuthenticator: ~Copyable {
         case .valid(let claims):
             if !isInForce(claims) { return .ended }
             // The token is valid, but for another node.
-            return claims.subject == .admin && !hasAdmin ? .noAdmin : .refused(.wrongClaims)
+            guard claims.subject == .admin, !admitsAdmin(with: claims.token) else {
+                return .refused(.wrongClaims)
+            }
+            return claims.token.isForLocalAdmin ? .notLocal : .noAdmin
         case .refused: break
         }
         return switch application.verify(token, nowS: nowS, isSigned: signatures.find(token)) {
@@ -193,6 +201,11 @@ public struct TokenAuthenticator: ~Copyable {
         case .unknownKey: .refused(.wrongSignature)
         case .valid: .tooManyTopics
         }
+    }
+
+    /// Whether the admin's token or API key with this id is valid on this node.
+    private func admitsAdmin(with id: Identifier) -> Bool {
+        id.isForLocalAdmin ? isLocalMode : hasAdmin
     }
 
     private func isInForce(_ claims: Claims) -> Bool { shared.ends.read { $0.isInForce(claims) } }
@@ -211,7 +224,7 @@ public struct TokenAuthenticator: ~Copyable {
         let isAdmin = claims.subject == .admin
         // In our own tokens, subject and name agree on who is the admin. A name alone must not
         // grant system rights.
-        guard isAdmin == (claims.name == .admin), hasAdmin || !isAdmin,
+        guard isAdmin == (claims.name == .admin), !isAdmin || admitsAdmin(with: claims.token),
             isInForce(claims)
         else { return .invalid }
         var name: [UInt8] = []
@@ -228,7 +241,7 @@ public struct TokenAuthenticator: ~Copyable {
         owners: OwnerNumbers
     ) -> Caller {
         guard let found = shared.keys.find(digest, nowMs: nowS * 1000),
-            found.key.user != .admin || hasAdmin
+            found.key.user != .admin || admitsAdmin(with: found.key.id)
         else { return .invalid }
         var name: [UInt8] = []
         found.key.owner.append(to: &name)

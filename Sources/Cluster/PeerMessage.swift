@@ -12,6 +12,23 @@ public enum Health: UInt8, Sendable {
     public var isSick: Bool { self != .well && self != .behind }
 }
 
+/// A part of the list of connections.
+public struct ConnectionRows: Equatable, Sendable {
+    /// How many are open, or how many were closed. The text may show fewer.
+    public var count: Int
+    /// JSON objects, each followed by a comma.
+    public var text: [UInt8]
+
+    public init(count: Int = 0, text: [UInt8] = []) {
+        self.count = count
+        self.text = text
+    }
+
+    public static func + (one: Self, other: Self) -> Self {
+        Self(count: one.count + other.count, text: one.text + other.text)
+    }
+}
+
 /// A short live message from one member to another. It may be lost, so the asking side repeats it.
 public enum PeerMessage: Equatable, Sendable {
     /// The sender wants to be the home.
@@ -45,6 +62,9 @@ public enum PeerMessage: Equatable, Sendable {
     /// Does the receiver have these versions, or newer ones, on its disk? If not, it stays silent.
     case askVersions(id: UInt64, [Entry])
     case hasVersions(id: UInt64)
+    /// The receiver lists its clients' connections, or closes the one with this address.
+    case askConnections(id: UInt64, closing: String?)
+    case connections(id: UInt64, ConnectionRows)
 
     public func packed(from sender: Origin) -> [UInt8] {
         var packer = Packer()
@@ -112,6 +132,16 @@ public enum PeerMessage: Equatable, Sendable {
             packer.put(UInt8(18))
             packer.put(health.rawValue)
             for time in [clocks.systemMs, clocks.usedMs, clocks.stampMs] { packer.put(time) }
+        case .askConnections(let id, let closing):
+            packer.put(UInt8(19))
+            packer.put(id)
+            packer.put(closing != nil)
+            if let closing { packer.put(closing) }
+        case .connections(let id, let rows):
+            packer.put(UInt8(20))
+            packer.put(id)
+            packer.put(UInt32(clamping: rows.count))
+            packer.put(rows.text)
         }
         return packer.bytes
     }
@@ -150,6 +180,13 @@ public enum PeerMessage: Equatable, Sendable {
                 .init(
                     systemMs: from.take(Int64.self), usedMs: from.take(Int64.self),
                     stampMs: from.take(Int64.self)))
+        case 19:
+            note = .askConnections(
+                id: from.take(UInt64.self), closing: from.takeFlag() ? from.takeText() : nil)
+        case 20:
+            note = .connections(
+                id: from.take(UInt64.self),
+                ConnectionRows(count: Int(from.take(UInt32.self)), text: from.takeBytes()))
         default: return nil
         }
         return from.isWhole ? (sender, note) : nil

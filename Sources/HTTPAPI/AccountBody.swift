@@ -21,6 +21,14 @@ public enum AccountBody {
         }
     }
 
+    /// Whether the request is `POST /auth/admin` with `{}` or without a body.
+    public static func isAdminWithoutSecret(_ request: borrowing Request) -> Bool {
+        guard request.path.equals("/auth/admin") else { return false }
+        var members = unsafe JSONMembers(request.body)
+        if case .end = members.next() { return true }
+        return unsafe request.body.isEmpty
+    }
+
     /// The name and the secret of `POST /auth/{user}`, decoded one after the other into `scratch`.
     public static func login(
         _ request: borrowing Request, _ scratch: UnsafeMutablePointer<UInt8>, _ scratchBytes: Int

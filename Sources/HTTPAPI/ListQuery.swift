@@ -16,6 +16,8 @@ public struct ListQuery {
 
     /// Decoded; empty for all keys.
     public var prefix = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    /// The query has the parameter, even if it is empty.
+    public private(set) var hasPrefix = false
     public var limit = unlimited
     /// The last key of the page before; empty for the first page.
     public var after = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
@@ -38,7 +40,6 @@ public struct ListQuery {
         var writer = unsafe ByteWriter(scratch, capacity: scratchBytes)
         var items = items
         var query = ListQuery()
-        var hasPrefix = false
         var hasLimit = false
         var hasCursor = false
         while let item = unsafe items.next(in: bytes.bytes) {
@@ -46,8 +47,8 @@ public struct ListQuery {
             let raw = unsafe UnsafeRawBufferPointer(
                 rebasing: bytes[Int(item.value.start)..<Int(item.value.end)])
             if QueryName.isNamed(name, "prefix") {
-                if hasPrefix { return .malformed("prefix is given more than once") }
-                hasPrefix = true
+                if query.hasPrefix { return .malformed("prefix is given more than once") }
+                query.hasPrefix = true
                 guard let prefix = unsafe decode(raw, bytesMax: Key.bytesMax, &writer) else {
                     return .malformed("prefix is at most 1024 bytes, percent-encoded")
                 }

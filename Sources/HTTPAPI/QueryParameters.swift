@@ -19,7 +19,9 @@ public struct QueryParameters: OptionSet, Sendable {
     @inlinable public static var detail: QueryParameters { QueryParameters(rawValue: 1 << 9) }
     @inlinable static var period: QueryParameters { QueryParameters(rawValue: 1 << 10) }
     @inlinable public static var local: QueryParameters { QueryParameters(rawValue: 1 << 11) }
-    private static let count = 12
+    @inlinable static var all: QueryParameters { QueryParameters(rawValue: 1 << 12) }
+    @inlinable static var node: QueryParameters { QueryParameters(rawValue: 1 << 13) }
+    private static let count = 14
 
     /// Accepts everything. Links to pages may carry parameters that another site added.
     @inlinable static var any: QueryParameters { QueryParameters(rawValue: .max) }
@@ -37,7 +39,9 @@ public struct QueryParameters: OptionSet, Sendable {
         case 8: "access_token"
         case 9: "detail"
         case 10: "period"
-        default: "local"
+        case 11: "local"
+        case 12: "all"
+        default: "node"
         }
     }
 

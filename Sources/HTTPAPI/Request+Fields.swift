@@ -87,6 +87,36 @@ extension Request {
         return true
     }
 
+    /// Whether no web page has sent the request, or one that the listener with this port has served.
+    /// `namesThisMachine` also admits the pages of other programs on this machine.
+    public func hasNoForeignOrigin(port: UInt16) -> Bool {
+        guard let origin = unsafe field(.origin) else { return true }
+        guard let host = unsafe field(.host) else { return false }
+        let (page, asked) = unsafe (
+            String(decoding: origin, as: UTF8.self), String(decoding: host, as: UTF8.self)
+        )
+        return [("http://", 80), ("https://", 443)].contains { scheme, usualPort in
+            ["localhost", "127.0.0.1", "[::1]"].contains { name in
+                page == scheme + asked && asked == (port == usualPort ? name : "\(name):\(port)")
+            }
+        }
+    }
+
+    /// The decoded value of a query parameter; nil if it is absent. A broken escape gives "".
+    public func parameter(_ name: StaticString, scratch: ByteWriter) -> String? {
+        let all = unsafe bytes.bytes
+        var items = queryItems
+        while let item = items.next(in: all) {
+            guard QueryName.isNamed(all.slice(item.name), name) else { continue }
+            var writer = scratch
+            guard Percent.decode(all.slice(item.value), as: .query, into: &writer) != nil else {
+                return ""
+            }
+            return unsafe String(decoding: writer.written, as: UTF8.self)
+        }
+        return nil
+    }
+
     /// A web page can point its own host name at this machine (DNS rebinding), but it cannot use
     /// these names.
     private static func isThisMachine(_ host: RawSpan) -> Bool {

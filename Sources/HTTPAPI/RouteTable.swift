@@ -5,14 +5,14 @@ public import Wire
 /// Routing, `Allow`, the refusal of unknown parameters, the tests of access and the API reference
 /// read this one table. CONTRIBUTING.md lists the steps for a new path.
 public enum Route: UInt8, CaseIterable, Sendable {
-    case record, keys, records, table, subscribeKey, subscribeTable, subscribers
+    case record, keys, records, count, table, subscribeKey, subscribeTable, subscribers
     case subscribe, socket
     case login, signup, session, renewal, logout, password, users, user
     case apiKeys, apiKey, usage, usageStats
     case ownRecord, ownKeys, ownStream, ownStreams
     case home, page
     case health, ready, metrics, stats, membership
-    case snapshot, connections, connection
+    case snapshot, tables, connections, connection
     case join
 
     /// Who may use an operation.
@@ -139,14 +139,21 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 get: Operation(
                     summary: "List a table's keys", takes: [.prefix, .limit, .cursor],
                     access: .reader),
-                post: Operation(summary: "Read many records", body: .names, access: .reader))
+                post: Operation(summary: "Read many records", body: .names, access: .reader),
+                delete: Operation(
+                    summary: "Delete the records with a prefix", takes: .prefix, access: .writer))
         case .records:
             Row(
                 path: "/{table}/store",
                 get: Operation(
                     summary: "List a table's records", takes: [.prefix, .limit, .cursor],
                     access: .reader),
-                post: Operation(summary: "Write many records", body: .values, access: .writer))
+                post: Operation(
+                    summary: "Write many records", takes: .ttl, body: .values, access: .writer))
+        case .count:
+            Row(
+                path: "/{table}/count",
+                get: Operation(summary: "Count a table's records", takes: .prefix, access: .reader))
         case .table:
             Row(
                 path: "/{table}",
@@ -188,11 +195,13 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case .signup:
             Row(
                 path: "/signup",
+                get: Operation(summary: "The page to sign up", takes: .any),
                 post: Operation(
                     summary: "Create an account with an e-mail address", body: .signup))
         case .session:
             Row(
                 path: "/login",
+                get: Operation(summary: "The page to log in", takes: .any),
                 post: Operation(summary: "Log in, for tokens that renew", body: .credentials))
         case .renewal:
             Row(
@@ -269,7 +278,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 path: "/",
                 get: Operation(summary: "The page that says what this is", takes: .any),
                 post: Operation(
-                    summary: "Write many records of the table default", body: .values,
+                    summary: "Write many records of the table default", takes: .ttl, body: .values,
                     access: .writer))
         case .page:
             Row(
@@ -291,14 +300,16 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/membership",
                 get: Operation(summary: "The nodes of the cluster", takes: .detail))
+        case .tables:
+            Row(path: "/admin/tables", get: Operation(summary: "List the tables", access: .admin))
         case .connections:
             Row(
                 path: "/admin/connections",
-                get: Operation(summary: "List the connections", access: .admin))
+                get: Operation(summary: "List the connections", takes: .all, access: .admin))
         case .connection:
             Row(
                 path: "/admin/connections/{address}",
-                delete: Operation(summary: "Close a connection", access: .admin))
+                delete: Operation(summary: "Close a connection", takes: .node, access: .admin))
         case .join:
             Row(
                 path: "/cluster/join",

@@ -4,8 +4,8 @@ import Wire
 
 /// The table, the key and the operation that a path of the table API stands for.
 ///
-/// Each segment is decoded separately, so `%2F` stays inside a key, and a plain slash always
-/// separates. A key may be any bytes, as in RESP. A key that is not UTF-8 is requested with
+/// The key is the whole rest of the path, so `/t/key/rooms/7` and `/t/key/rooms%2F7` are the same.
+/// A key may be any bytes, as in RESP. A key that is not UTF-8 is requested with
 /// percent-encoding, and shown in JSON as `LooseText` does.
 @safe
 public struct TablePath {
@@ -16,6 +16,8 @@ public struct TablePath {
         case keys
         /// `/{t}/store`
         case store
+        /// `/{t}/count`
+        case count
         /// `/{t}`
         case table
         /// `/`
@@ -101,7 +103,7 @@ public struct TablePath {
     @inlinable @inline(__always)
     static var keyWord: UInt32 { UInt32(littleEndian: 0x2F79_656B) }
 
-    /// Whether there is no `%`, no slash and nothing but ASCII.
+    /// Whether there is no `%` and nothing but ASCII.
     @inlinable @inline(__always)
     static func isPlain(_ base: UnsafeRawPointer, _ count: Int) -> Bool {
         var marks: UInt64 = 0
@@ -117,19 +119,18 @@ public struct TablePath {
         }
         while at < count {
             let byte = unsafe base.load(fromByteOffset: at, as: UInt8.self)
-            if byte == 0x25 || byte == 0x2F || byte >= 0x80 { return false }
+            if byte == 0x25 || byte >= 0x80 { return false }
             at &+= 1
         }
         return true
     }
 
-    /// Not zero if one of the eight bytes is a `%`, a slash or not ASCII.
+    /// Not zero if one of the eight bytes is a `%` or not ASCII.
     @inlinable @inline(__always)
     static func marked(_ word: UInt64) -> UInt64 {
         let ones: UInt64 = 0x0101_0101_0101_0101
         let percent = (word ^ (0x25 &* ones)) &- ones
-        let slash = (word ^ (0x2F &* ones)) &- ones
-        return (percent | slash | word) & (0x80 &* ones)
+        return (percent | word) & (0x80 &* ones)
     }
 
     // MARK: Every other case
@@ -164,20 +165,22 @@ public struct TablePath {
         var rest = unsafe path
         let first = unsafe Segment.next(in: &rest, bytesMax: TableName.bytesMax, &writer)
         let hasSecond = unsafe !rest.isEmpty
-        let second = unsafe Segment.next(in: &rest, bytesMax: Key.bytesMax, &writer)
+        let isDefault = first.equals("key")
+        let second = unsafe Segment.next(
+            in: &rest, bytesMax: Key.bytesMax, isLast: isDefault, &writer)
         let hasThird = unsafe !rest.isEmpty
-        let third = unsafe Segment.next(in: &rest, bytesMax: Key.bytesMax, &writer)
+        let third = unsafe Segment.next(in: &rest, bytesMax: Key.bytesMax, isLast: true, &writer)
         if first.fault == .encoding || second.fault == .encoding || third.fault == .encoding {
             return unsafe TablePath(kind: .badEncoding)
         }
-        if unsafe !rest.isEmpty { return unsafe TablePath(kind: .none) }
         if !hasSecond {
             return unsafe first.isEmpty ? TablePath(kind: .root) : TablePath(.table, first)
         }
         if !hasThird {
-            if first.equals("key") { return unsafe TablePath(.key, Segment(defaultTable), second) }
+            if isDefault { return unsafe TablePath(.key, Segment(defaultTable), second) }
             if second.equals("keys") { return TablePath(.keys, first) }
             if second.equals("store") { return TablePath(.store, first) }
+            if second.equals("count") { return TablePath(.count, first) }
             if second.equals("subscribe") { return TablePath(.subscribe, first) }
             return unsafe TablePath(kind: .none)
         }
@@ -252,16 +255,18 @@ private struct Segment {
 
     /// Removes the first segment of `rest`, with the slash before it. Returns an empty segment if
     /// nothing is left. A segment that would be longer than `bytesMax` even if every byte were
-    /// encoded is not decoded, so the size of the scratch memory is known.
+    /// encoded is not decoded, so the size of the scratch memory is known. With `isLast` the
+    /// segment is all of `rest`, slashes included.
     ///
     /// Spans are made from constants only. A span of a variable that lives on costs a heap
     /// allocation.
     static func next(
-        in rest: inout UnsafeRawBufferPointer, bytesMax: Int, _ writer: inout ByteWriter
+        in rest: inout UnsafeRawBufferPointer, bytesMax: Int, isLast: Bool = false,
+        _ writer: inout ByteWriter
     ) -> Segment {
         let path = unsafe rest
         guard path.count > 0 else { return unsafe Segment(path) }
-        var end = 1
+        var end = isLast ? path.count : 1
         while end < path.count, unsafe path[end] != 0x2F { end &+= 1 }
         let raw = unsafe UnsafeRawBufferPointer(rebasing: path[1..<end])
         unsafe rest = unsafe UnsafeRawBufferPointer(rebasing: path[end...])

@@ -124,7 +124,7 @@ public enum TableSettingsBody {
         return nil
     }
 
-    private static func word(_ consistency: TableConsistency) -> StaticString {
+    public static func word(_ consistency: TableConsistency) -> StaticString {
         consistency == .strong ? "strong" : "eventual"
     }
 

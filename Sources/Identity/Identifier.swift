@@ -52,6 +52,11 @@ public struct Identifier: Hashable, Sendable, BitwiseCopyable {
     public static let admin = Identifier(high: 0, low: 1)
     public static let `default` = Identifier(high: 0, low: 2)
 
+    /// The id of a token or an API key that the admin got in local mode, without a secret. Such a
+    /// credential is valid only in local mode, where no other credential of the admin is.
+    public var forLocalAdmin: Identifier { Identifier(high: 0, low: low) }
+    public var isForLocalAdmin: Bool { high == 0 }
+
     private static func character(_ value: UInt8) -> UInt8 {
         unsafe ("0123456789abcdefghjkmnpqrstvwxyz" as StaticString).utf8Start[Int(value)]
     }

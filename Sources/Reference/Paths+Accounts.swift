@@ -14,6 +14,11 @@ extension Paths {
         schema: Schemas.userName,
         isRequired: true)
 
+    /// The account of the samples, as the admin sees it.
+    private static func bob(_ state: String) -> String {
+        #"{"name":"bob","id":"5k2m0q…",\#(state),"created_at":"2026-12-17T11:58:09.136Z"}"#
+    }
+
     static let login = PathDescription(
         path: "/auth/{user}", group: .accounts,
         operations: [
@@ -22,13 +27,14 @@ extension Paths {
                 text: """
                     Send the token as `Authorization: Bearer TOKEN`. It is good for an hour. The first login under \
                     a name creates the account, where [sign-up is open](access.md#who-gets-an-account) or the \
-                    admin asks.
+                    admin asks. On your own machine, `{}` to `/auth/admin` gets [the admin's token](access.md#the-admin-on-your-own-machine).
                     """,
                 access: .anyone, parameters: [user],
                 body: Body(text: "The secret of the account.", schema: Schemas.reference("Secret")),
                 replies: [
                     Reply(status: 200, text: "A token.", schema: Schemas.reference("Token")),
                     .badRequest, .error(401, "The secret is wrong, or there is no such account."),
+                    .error(403, "The admin's token needs no secret only in a local request."),
                     .notJSON,
                     .error(429, "Too many wrong secrets: `Retry-After` says how long to wait."),
                     .error(503, "Too many logins at once: try again in a few seconds."),
@@ -57,7 +63,9 @@ extension Paths {
                     .badRequest,
                     .ended, .notAdmin,
                 ],
-                sample: Sample("/admin/users", answer: #"{}"#))
+                sample: Sample(
+                    "/admin/users?limit=1",
+                    answer: #"{"users":[\#(bob(#""is_active":true"#))],"cursor":"1"}"#))
         ])
 
     static let oneUser = PathDescription(
@@ -78,7 +86,9 @@ extension Paths {
                     .badRequest,
                     .ended, .notAdmin, .error(404, "There is no such user."),
                 ],
-                sample: Sample("/admin/users/bob", body: #"{"is_active":false}"#, answer: #"{}"#)),
+                sample: Sample(
+                    "/admin/users/bob", body: #"{"is_active":false}"#,
+                    answer: bob(#""is_active":false"#))),
             Operation(
                 method: "DELETE", name: "deleteUser", title: "Delete a user",
                 text:
@@ -89,7 +99,8 @@ extension Paths {
                     .badRequest,
                     .ended, .notAdmin, .error(404, "There is no such user."),
                 ],
-                sample: Sample("/admin/users/bob", answer: #"{}"#)),
+                sample: Sample(
+                    "/admin/users/bob", answer: bob(#""is_active":false,"is_deleted":true"#))),
         ])
 
     static let connections = PathDescription(
@@ -97,15 +108,30 @@ extension Paths {
         operations: [
             Operation(
                 method: "GET", name: "listConnections", title: "List the connections",
-                text: "With protocol, user and the number of topics.", access: .admin,
+                text: """
+                    Each with its protocol, user, node and first 16 topics; a Redis client's channels are not shown. \
+                    A node lists up to 1 MiB of them, and `count` has the rest too. `silent` names the nodes that did not \
+                    answer in two seconds.
+                    """,
+                access: .admin,
+                parameters: [
+                    Parameter(
+                        name: "all", place: .query,
+                        text: "`1` adds the other nodes of the cluster.",
+                        schema: #"{"type":"string","enum":["0","1"]}"#)
+                ],
                 replies: [
                     Reply(
                         status: 200, text: "The connections.",
                         schema:
-                            #"{"type":"object","required":["count","connections"],"properties":{"count":{"type":"integer"},"connections":{"type":"array"}}}"#
+                            #"{"type":"object","required":["count","connections","silent"],"properties":{"silent":{"type":"array"},"count":{"type":"integer"},"connections":{"type":"array"}}}"#
                     ), .badRequest, .ended, .notAdmin,
                 ],
-                sample: Sample("/admin/connections", answer: #"{"count":1}"#))
+                sample: Sample(
+                    "/admin/connections?all=1",
+                    answer:
+                        #"{"count":1,"connections":[{"address":"127.0.0.1:5…","protocol":"http","user":null,"node":"127.0.0.1:6660","topic_count":0,"topics":[]}],"silent":[]}"#
+                ))
         ])
 
     static let connection = PathDescription(
@@ -118,15 +144,21 @@ extension Paths {
                     Parameter(
                         name: "address", place: .path,
                         text: "As the list has it: `127.0.0.1:50000`.",
-                        schema: #"{"type":"string","minLength":1}"#, isRequired: true)
+                        schema: #"{"type":"string","minLength":1}"#, isRequired: true),
+                    Parameter(
+                        name: "node", place: .query,
+                        text:
+                            "The node that has the connection, as in the list. Without it, this one.",
+                        schema: #"{"type":"string"}"#),
                 ],
                 replies: [
                     .message("It is closed."), .badRequest, .ended, .notAdmin,
-                    .error(404, "There is no such connection."),
+                    .error(404, "There is no such connection, or no such node."),
+                    .error(503, "That node did not answer."),
                 ],
                 sample: Sample(
-                    "/admin/connections/127.0.0.1:1",
-                    answer: #"{"error":"There is no such connection"}"#))
+                    "/admin/connections/127.0.0.1:50000",
+                    answer: #"{"message":"Closed"}"#))
         ])
 
     // These paths come last, because they end the login that the samples use.
@@ -169,6 +201,7 @@ extension Paths {
                     .badRequest,
                     .ended, .notPersonal,
                 ],
-                sample: Sample("/logout", body: #"{"all":true}"#, answer: #"{}"#))
+                sample: Sample(
+                    "/logout", body: #"{"all":true}"#, answer: #"{"message":"Logged out"}"#))
         ])
 }

@@ -4,8 +4,8 @@
 /// method or a parameter is missing on either side.
 public enum Paths {
     public static let all: [PathDescription] = [
-        record, defaultRecord, store, keys, home, keyStream, tableStream, stream, listeners, socket,
-        table, ownRecord, ownKeys, ownStream, ownStreams, usage, usageStats,
+        record, defaultRecord, store, keys, count, home, keyStream, tableStream, stream, listeners,
+        socket, table, tables, ownRecord, ownKeys, ownStream, ownStreams, usage, usageStats,
         login, signup, session, renewal, apiKeys, apiKey, users, oneUser, health, ready, metrics,
         stats, membership, connections, connection,
         snapshot, join,
@@ -24,7 +24,7 @@ extension Parameter {
         isRequired: true)
     static let key = Parameter(
         name: "key", place: .path,
-        text: "1 to 1024 bytes, percent-encoded: a slash in a key is `%2F`.",
+        text: "1 to 1024 bytes, percent-encoded. A slash needs no encoding: `rooms/7` is one key.",
         schema: #"{"type":"string","minLength":1,"maxLength":1024}"#, isRequired: true)
     static let ttl = Parameter(
         name: "ttl", place: .query,
@@ -210,6 +210,49 @@ extension Paths {
                     answer:
                         #"{"LH454":{"value":{"gate":"B42"},"version":4,"timestamp":1797508689136,"owner":"alice"}}"#
                 )),
+            Operation(
+                method: "DELETE", name: "deleteRecords", title: "Delete by prefix",
+                text: """
+                    Deletes the records that you may change, and leaves the others. Subscribers receive `Deleted` \
+                    for each. It is not one step: a key that is written meanwhile may stay. After an error, send it again.
+                    """,
+                access: .owner,
+                parameters: [
+                    .table,
+                    Parameter(
+                        name: "prefix", place: .query,
+                        text: "The keys that begin with this. An empty prefix is the whole table.",
+                        schema: Parameter.prefix.schema, isRequired: true),
+                ],
+                replies: [
+                    Reply(
+                        status: 200, text: "How many were deleted.",
+                        schema:
+                            #"{"type":"object","required":["deleted"],"properties":{"deleted":{"type":"integer"}}}"#
+                    ),
+                    .badRequest, .error(401, "No token, or one that has expired."),
+                    .error(403, "You may change no key with this prefix."),
+                    .error(409, "In a cluster: the table is strong. Delete its keys one by one."),
+                ],
+                sample: Sample("/flights/keys?prefix=LH455", answer: #"{"deleted":1}"#)),
+        ])
+
+    static let count = PathDescription(
+        path: "/{table}/count", group: .records,
+        operations: [
+            Operation(
+                method: "GET", name: "countRecords", title: "Count records",
+                text:
+                    "Those that you may read. The time grows with the number of keys that have the prefix.",
+                access: .readers, parameters: [.table, .prefix],
+                replies: [
+                    Reply(
+                        status: 200, text: "How many there are: 0 if there is no such table.",
+                        schema:
+                            #"{"type":"object","required":["count"],"properties":{"count":{"type":"integer"}}}"#
+                    ), .badRequest, .notReadable,
+                ],
+                sample: Sample("/flights/count?prefix=LH", answer: #"{"count":2}"#))
         ])
 
     static let store = PathDescription(
@@ -219,9 +262,9 @@ extension Paths {
                 method: "POST", name: "putRecords", title: "Write several records",
                 text: """
                     If one of them belongs to somebody else, none is written. Otherwise each is a write of \
-                    its own.
+                    its own. `ttl` holds for all of them.
                     """,
-                access: .owner, parameters: [.table],
+                access: .owner, parameters: [.table, .ttl],
                 body: Body(text: "Values by their keys.", schema: Schemas.reference("Values")),
                 replies: [
                     Reply(
@@ -249,24 +292,27 @@ extension Paths {
                 )),
         ])
 
+    /// A page for people, at a path that also takes a POST.
+    static func page(_ path: String, _ name: String, _ title: String, _ text: String) -> Operation {
+        Operation(
+            method: "GET", name: name, title: title, text: text, access: .anyone,
+            replies: [
+                Reply(
+                    status: 200, text: "A page.", schema: #"{"type":"string"}"#, type: "text/html")
+            ],
+            sample: Sample(path, answer: "", javascript: "", python: ""))
+    }
+
     static let home = PathDescription(
         path: "/", group: .records,
         operations: [
-            Operation(
-                method: "GET", name: "getHome", title: "Open the landing page",
-                text:
-                    "For people, with a browser. [The documentation](../README.md) is at `/docs`.",
-                access: .anyone,
-                replies: [
-                    Reply(
-                        status: 200, text: "A page.", schema: #"{"type":"string"}"#,
-                        type: "text/html")
-                ],
-                sample: Sample("/", answer: "", javascript: "", python: "")),
+            page(
+                "/", "getHome", "Open the landing page",
+                "For people, with a browser. [The documentation](../README.md) is at `/docs`."),
             Operation(
                 method: "POST", name: "putDefaultRecords",
                 title: "Write several records of the table `default`",
-                text: "Short for `POST /default/store`.", access: .owner,
+                text: "Short for `POST /default/store`.", access: .owner, parameters: [.ttl],
                 body: Body(text: "Values by their keys.", schema: Schemas.reference("Values")),
                 replies: [
                     Reply(
@@ -279,6 +325,30 @@ extension Paths {
         ])
 
     // MARK: Tables
+
+    static let tables = PathDescription(
+        path: "/admin/tables", group: .tables,
+        operations: [
+            Operation(
+                method: "GET", name: "listTables", title: "List the tables",
+                text: """
+                    Those with records or rules, by name, without the users' own spaces. `bytes` counts keys and \
+                    values; above 1024 keys it may be an estimate. `listeners` counts this node's streams and WebSockets.
+                    """,
+                access: .admin,
+                replies: [
+                    Reply(
+                        status: 200, text: "The tables.",
+                        schema:
+                            #"{"type":"object","required":["tables"],"properties":{"tables":{"type":"array","items":{"type":"object","required":["name","keys","bytes","listeners","read","write","consistency"]}}}}"#
+                    ), .badRequest, .error(401, "No token, or one that has expired."), .notAdmin,
+                ],
+                sample: Sample(
+                    "/admin/tables",
+                    answer:
+                        #"{"tables":[{"name":"default","keys":3,"bytes":65,"listeners":0,"read":"public","write":"owner","consistency":"eventual"}]}"#
+                ))
+        ])
 
     static let table = PathDescription(
         path: "/{table}", group: .tables,

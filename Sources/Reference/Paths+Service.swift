@@ -31,6 +31,10 @@ extension Paths {
     private static let topics =
         #"{"type":["array","null"],"maxItems":64,"items":{"type":"string","minLength":1,"maxLength":1153}}"#
 
+    private static let adaLogin = #"{"email":"ada@example.org","password":"correct horse"}"#
+    private static let tokensAnswer =
+        #"{"access_token":"eyJhbGci…","refresh_token":"eyJhbGci…","token_type":"Bearer","expires_in":3600,"user":{"id":"2s9p8x…","email":"ada@example.org","username":"ada","is_active":true,"created_at":"2026-12-17T11:58:09.136Z"}}"#
+
     static let signup = PathDescription(
         path: "/signup", group: .accounts,
         operations: [
@@ -58,7 +62,10 @@ extension Paths {
                         #"{"email":"ada@example.org","username":"ada","password":"correct horse"}"#,
                     answer:
                         #"{"id":"2s9p8x…","email":"ada@example.org","username":"ada","is_active":true,"created_at":"2026-12-17T11:58:09.136Z"}"#
-                ))
+                )),
+            page(
+                "/signup", "getSignupPage", "Open the page to sign up",
+                "For people, with a browser."),
         ])
 
     static let session = PathDescription(
@@ -80,10 +87,9 @@ extension Paths {
                     .error(503, "Too many logins at once: try again in a few seconds."),
                 ],
                 sample: Sample(
-                    "/login", body: #"{"email":"ada@example.org","password":"correct horse"}"#,
-                    answer:
-                        #"{"access_token":"eyJhbGci…","refresh_token":"eyJhbGci…","token_type":"Bearer","expires_in":3600,"user":{}}"#
-                ))
+                    "/login", body: adaLogin, answer: tokensAnswer)),
+            page(
+                "/login", "getLoginPage", "Open the page to log in", "For people, with a browser."),
         ])
 
     static let renewal = PathDescription(
@@ -109,8 +115,19 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/token/refresh", body: #"{"refresh_token":"eyJhbGci…"}"#,
-                    answer:
-                        #"{"error":"This is no refresh token of this node: log in with POST /login"}"#
+                    answer: tokensAnswer,
+                    curl: """
+                        REFRESH=$(curl -s --json '\(adaLogin)' \(Operation.node)/login | sed 's/.*"refresh_token":"//; s/".*//')
+                        curl --json '{"refresh_token":"'$REFRESH'"}' \(Operation.node)/token/refresh
+                        """,
+                    javascript: """
+                        const { refresh_token } = await needletail.post('\(Operation.node)/login', \(adaLogin))
+                        await needletail.post('\(Operation.node)/token/refresh', { refresh_token })
+                        """,
+                    python: """
+                        login = needletail.post("\(Operation.node)/login", \(adaLogin))
+                        needletail.post("\(Operation.node)/token/refresh", {"refresh_token": login["refresh_token"]})
+                        """
                 ))
         ])
 

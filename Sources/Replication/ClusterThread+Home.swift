@@ -128,6 +128,11 @@ extension ClusterThread {
         case .askSubscribers(let id, let table, let key):
             exchange.sendAll(.countSubscribers(table: table, key: key, id: id, asker: sender))
         case .subscribers(let id, let count): queries[id]?.counts[sender] = Int(count)
+        case .askConnections(let id, let closing):
+            exchange.send(.listConnections(closing: closing, id: id, asker: sender), to: 0)
+        case .connections(let id, let rows):
+            // A repeated question finds the connection closed, so the first answer counts.
+            if queries[id]?.connections[sender] == nil { queries[id]?.connections[sender] = rows }
         case .askVersions(let id, let versions):
             guard !isClosed, !isCrowded else { return }
             setBarrier(.stored(versions)) { $0.send(.hasVersions(id: id), to: sender) }

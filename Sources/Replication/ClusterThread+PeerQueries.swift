@@ -10,6 +10,8 @@ public struct PeerQuery: Sendable {
         case subscribers(table: [UInt8], key: [UInt8])
         /// Succeeds if every member has these versions on its disk.
         case versions([Entry])
+        /// Lists the connections of one member or of all that live, or closes one.
+        case connections(of: Origin?, closing: String?)
     }
 
     /// Short, because syncs and moves of the home wait for the answer.
@@ -22,6 +24,7 @@ public struct PeerQuery: Sendable {
     var beganMs: Int64 = 0
     var repeatMs: Int64 = 0
     var counts: [Origin: Int] = [:]
+    var connections: [Origin: ConnectionRows] = [:]
     /// The end of the origin's chain of changes, as reported at some time after the write.
     var mark: Mark?
 
@@ -39,6 +42,9 @@ extension ClusterThread {
     private static let crowdedCount = 2048
     private static let crowdedMs: Int64 = 100
     private static let repeatQueryMs: Int64 = 200
+    /// A person waits for the list of connections. Making one takes a member milliseconds, so the
+    /// question is repeated only once.
+    private static let connectionsMs: Int64 = 2000
 
     func begin(_ query: PeerQuery) {
         var query = query
@@ -53,6 +59,7 @@ extension ClusterThread {
             var isLate = nowMs >= query.beganMs + waitMs
             let question: PeerMessage
             var silent: [Origin] = []
+            var repeatMs = Self.repeatQueryMs
             let result: Int?
             switch query.subject {
             case .writes(let stamp) where stamp.origin == 0:
@@ -74,6 +81,17 @@ extension ClusterThread {
                     nowMs - query.beganMs >= PeerQuery.versionsTimeoutMs
                     || !responsive.isSuperset(of: silent)
                 result = silent.isEmpty ? 0 : nil
+            case .connections(let member, let closing):
+                question = .askConnections(id: id, closing: closing)
+                silent = living.filter { $0 == member ?? $0 && query.connections[$0] == nil }
+                if silent.isEmpty || nowMs - query.beganMs >= Self.connectionsMs {
+                    queries[id] = nil
+                    exchange.send(
+                        .connectionsListed(number: query.number, query.connections), to: query.shard
+                    )
+                    continue
+                }
+                (result, repeatMs) = (nil, Self.connectionsMs / 2)
             }
             if result != nil || isLate {
                 queries[id] = nil
@@ -81,7 +99,7 @@ extension ClusterThread {
                     $0.exchange.send(.queryEnded(number: query.number, result), to: query.shard)
                 }
             } else if nowMs >= query.repeatMs {
-                queries[id]?.repeatMs = nowMs + Self.repeatQueryMs
+                queries[id]?.repeatMs = nowMs + repeatMs
                 for origin in silent { send(question, to: origin) }
             }
         }

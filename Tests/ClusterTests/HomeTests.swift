@@ -202,6 +202,8 @@ import Testing
             .health(.overdue, .init(systemMs: 1, usedMs: 2, stampMs: 3)),
             .farewell, .resend(after: mark), .askEnd(id: 4), .end(id: 4, mark),
             .askSubscribers(id: 4, table: [1], key: [2]), .subscribers(id: 4, 5),
+            .askConnections(id: 4, closing: nil), .askConnections(id: 4, closing: "[::1]:5"),
+            .connections(id: 4, ConnectionRows(count: 2, text: [1, 2])),
         ]
         for note in notes {
             let bytes = note.packed(from: 9)

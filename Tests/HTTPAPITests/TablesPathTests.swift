@@ -48,9 +48,15 @@ struct PathExample: CustomTestStringConvertible, Sendable {
         .init(path: "/t/keys/", kind: .none),
         .init(path: "/t/Keys", kind: .none),
         .init(path: "/t/subscribers", kind: .none),
-        .init(path: "/t/key/a/b", kind: .none),
-        .init(path: "/t/key/k/", kind: .none),
-        .init(path: "/t/key/longerkey/b", kind: .none),
+        .init(path: "/t/key/a/b", kind: .key, table: "t", key: "a/b"),
+        .init(path: "/t/key/k/", kind: .key, table: "t", key: "k/"),
+        .init(path: "/t/key/longerkey/b", kind: .key, table: "t", key: "longerkey/b"),
+        .init(path: "/t/key//%20/", kind: .key, table: "t", key: "/ /"),
+        .init(path: "/key/key/a/b", kind: .key, table: "default", key: "key/a/b"),
+        .init(path: "/t/subscribe/a/b", kind: .subscribe, table: "t", key: "a/b"),
+        .init(path: "/t/subscribers/a/b", kind: .subscribers, table: "t", key: "a/b"),
+        .init(path: "/t/count", kind: .count, table: "t"),
+        .init(path: "/t/count/x", kind: .none),
         .init(path: "//", kind: .none),
         .init(path: "//key/k", kind: .badTable),
         .init(path: "//keys", kind: .badTable),
@@ -137,7 +143,7 @@ struct Led: Equatable {
                     return (found.kind, found.isReserved)
                 }
             }
-            if path == "/key/store" {
+            if path.hasPrefix("/key/") {
                 #expect(kind == .key)
             } else if path == "/v1/subscribe/k" {
                 #expect(kind == .ownStream)
@@ -183,7 +189,7 @@ struct Led: Equatable {
             for place in 0..<count {
                 var key = [UInt8](repeating: 0x6B, count: count)
                 key[place] = 0x2F
-                #expect(Led(to: bytes("/t/key/") + key).kind != .key)
+                #expect(Led(to: bytes("/t/key/") + key) == Led(.key, "t", text(key)))
                 key[place] = 0x80
                 #expect(Led(to: bytes("/t/key/") + key).kind == .key)
                 key[place] = 0x25

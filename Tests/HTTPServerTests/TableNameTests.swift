@@ -41,8 +41,10 @@ import Testing
     func `the names of our own paths are no tables`(_ shape: NodeShape) throws {
         let node = try TableNode.shared(shape)
         let (alice, admin) = (try node.asAlice(), try node.asAdmin())
+        // Below `/key/` everything is a key of the table `default`.
+        expect(400, try admin.say("PUT", "/key", "{\"read\":\"public\"}"))
         let reserved = """
-            key auth signup login logout token apikeys usage v1 subscribe ws client membership \
+            auth signup login logout token apikeys usage v1 subscribe ws client membership \
             health ready metrics stats admin dashboard cluster store openapi.json assets \
             docs password file needletail.js favicon.ico robots.txt
             """

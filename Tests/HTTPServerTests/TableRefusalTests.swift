@@ -93,7 +93,7 @@ import Testing
         for (path, wrong, right) in [
             ("/\(table)/key/k", ["POST"], record), ("/key/k", ["POST"], record),
             ("/\(table)/store", ["PUT", "PATCH", "DELETE"], ["GET", "HEAD", "OPTIONS", "POST"]),
-            ("/\(table)/keys", ["PUT", "PATCH", "DELETE"], ["GET", "HEAD", "OPTIONS", "POST"]),
+            ("/\(table)/keys", ["PUT", "PATCH"], ["DELETE", "GET", "HEAD", "OPTIONS", "POST"]),
             ("/\(table)", ["POST", "PATCH", "DELETE"], ["GET", "HEAD", "OPTIONS", "PUT"]),
             ("/stats", ["PUT", "POST", "PATCH", "DELETE"], ["GET", "HEAD", "OPTIONS"]),
             ("/metrics", ["PUT", "POST", "PATCH", "DELETE"], ["GET", "HEAD", "OPTIONS"]),
@@ -117,7 +117,7 @@ import Testing
         let node = try TableNode.shared(shape)
         let alice = try node.asAlice()
         for path in [
-            "/t/other/k", "/t/key/a/b", "/t/key/longer-than-eight/and/more", "/t/store/x",
+            "/t/other/k", "/t/count/x", "/t/store/x",
             "/t/keys/x", "/a/b/c/d", "/t/Key/k",
         ] {
             expect(404, try alice.get(path), path)
@@ -148,7 +148,7 @@ import Testing
             #expect(sentence?.contains("'\(name)'") == true, "\(target): \(sentence ?? "")")
         }
         expect(400, try alice.delete(path + "?version=1"))
-        expect(400, try alice.post("/\(table)/store?ttl=5", "{}"))
+        expect(400, try alice.post("/\(table)/store?expires=5", "{}"))
         expect(200, try alice.get("/health?probe=7"))
         expect(200, try alice.get("/client?from=a-friend"))
     }

@@ -20,6 +20,7 @@ import Wire
         case .record: ("/default/key/hers", [])
         case .keys: ("/default/keys", [])
         case .records: ("/default/store", [])
+        case .count: ("/default/count", [])
         case .table: ("/default", ["GET"])
         case .subscribeKey: ("/default/subscribe/hers", [])
         case .subscribeTable: ("/default/subscribe", [])
@@ -31,9 +32,10 @@ import Wire
         case .ownRecord: ("/v1/kv/hers", [])
         case .ownStream: ("/v1/subscribe/hers", [])
         case .logout, .password, .users, .apiKeys, .usage, .usageStats, .ownKeys, .ownStreams,
-            .snapshot, .connections:
+            .snapshot, .tables, .connections:
             (path, [])
-        case .login, .signup, .session, .renewal, .join: (path, ["POST"])
+        case .signup, .session: (path, ["GET", "POST"])
+        case .login, .renewal, .join: (path, ["POST"])
         case .socket, .home, .page, .health, .ready, .metrics, .stats, .membership: (path, ["GET"])
         }
     }

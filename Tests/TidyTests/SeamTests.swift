@@ -30,7 +30,8 @@ private let allowedFolders: [String: [String]] = [
     "transactions.locks": ["Member", "RESP"], "transactions.unlockedKeys": ["RESP"],
 
     "mail.pending": [], "mail.backlogs": ["HTTP", "Live", "RESP"],
-    "mail.revealingAnswers": ["Commit", "RESP"], "mail.stalledRequests": ["HTTP"],
+    "mail.revealingAnswers": ["Commit", "RESP"], "mail.postponed": ["HTTP"],
+    "mail.prefixRequests": ["HTTP"],
     "mail.askedReads": ["HTTP"], "mail.deferBuffer": ["HTTP", "Transport"],
 
     // A WebSocket is a subscriber in another format.

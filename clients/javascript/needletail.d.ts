@@ -55,12 +55,14 @@ export function watch<Value = unknown>(
   url: string | URL, onEvent: (change: Change<Value>) => void, options?: WatchOptions
 ): () => void
 
-/** The record, or whatever else the path answers with; undefined where there is nothing. */
+/** The record, or whatever else the path answers with, such as `/TABLE/count`; undefined where there is nothing. */
 export function get<Answer = NeedletailRecord>(url: string | URL, options?: Options): Promise<Answer | undefined>
 /** Writes a record, and answers with it. Where the path is no record's, `value` is the whole body. */
 export function put<Value>(url: string | URL, value: Value, options?: Options): Promise<NeedletailRecord<Value>>
 /** Changes members of an object; null removes one. */
 export function patch<Value = unknown>(url: string | URL, changes: object, options?: Options): Promise<NeedletailRecord<Value>>
+/** Sends a whole body, such as many values to `/TABLE/store?ttl=1h`. */
 export function post<Answer = unknown>(url: string | URL, body: unknown, options?: Options): Promise<Answer>
-declare function remove(url: string | URL, options?: Options): Promise<{ message: string }>
+/** Deletes a record. `/TABLE/keys?prefix=P` deletes many, and answers with `{ deleted: number }`. */
+declare function remove<Answer = { message: string }>(url: string | URL, options?: Options): Promise<Answer>
 export { remove as delete }

@@ -67,9 +67,10 @@ export function watch(url, onEvent, { token, headers, onState = () => {}, silenc
 
 // Each topic is [text, isWholeName]: a key, or what the names of keys begin with.
 function topicsOf({ pathname, searchParams }) {
-  const [, table, word, key, more] = pathname.split('/').map(decodeURIComponent)
+  const [, table, word, ...rest] = pathname.split('/').map(decodeURIComponent)
+  const key = rest.join('/')
   const isOfAny = table === 'subscribe' && !word
-  if (!isOfAny && word !== 'subscribe' || more) throw new TypeError(`watch: ${pathname} is no /TABLE/subscribe/KEY`)
+  if (!isOfAny && word !== 'subscribe') throw new TypeError(`watch: ${pathname} is no /TABLE/subscribe/KEY`)
   const topics = key ? [[`${table}/${key}`, true]] : []
   for (const [name, text] of searchParams) {
     if (isOfAny && name === 'topic') topics.push([text.replace(/\*$/, ''), !text.endsWith('*')])

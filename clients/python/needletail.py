@@ -76,10 +76,12 @@ def patch(url, changes, token=None, headers=None):
 
 
 def post(url, body, token=None, headers=None):
+    """Sends a whole body, such as many values to /TABLE/store?ttl=1h."""
     return _ask("POST", url, token, headers, body)
 
 
 def delete(url, token=None, headers=None):
+    """Deletes a record. /TABLE/keys?prefix=P deletes many, and returns {"deleted": n}."""
     return _ask("DELETE", url, token, headers)
 
 

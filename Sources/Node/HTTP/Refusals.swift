@@ -13,6 +13,8 @@ extension ErrorText {
         case .noAdmin:
             self =
                 "This node has no ADMIN_PASSWORD any more: an admin's token comes from needletail token --admin"
+        case .notLocal:
+            self = "This token is from local mode, and the node is not in local mode: log in again"
         case .ended: self = "This login has ended: get a new token with POST /auth/NAME"
         case .tooManyTopics:
             self = "The node holds as many lists of topics as it can: use fewer different ones"
@@ -42,7 +44,11 @@ extension Shard {
 
     /// Also the reply to a client with a valid token that is not the admin's.
     var adminNeeded: ErrorText {
-        settings.hasAdmin
+        if settings.isLocalMode {
+            return
+                "Only the admin may do this: send {} to POST /auth/admin on the node's machine, or take a token from needletail token --admin"
+        }
+        return settings.hasAdmin
             ? "Only the admin may do this: log in with POST /auth/admin and the node's ADMIN_PASSWORD"
             : "Only the admin may do this: start the node with ADMIN_PASSWORD, or take a token from needletail token --admin"
     }

@@ -32,6 +32,7 @@ extension Shard {
         case .key: serve(.record, line, request, shape, path)
         case .keys: serve(.keys, line, request, shape, path)
         case .store: serve(.records, line, request, shape, path)
+        case .count: serve(.count, line, request, shape, path)
         case .table: serve(.table, line, request, shape, path)
         case .root: serve(.home, line, request, shape, path)
         case .subscribe:
@@ -66,10 +67,13 @@ extension Shard {
         if case .admin = operation.access, !isAdmin(line, request, shape) { return }
         switch route {
         case .record: routeKey(line, request, shape, path)
+        case .count: routePrefix(line, request, shape, path)
         case .keys, .records:
             let kind: ManyKeysRequest.Kind = route == .keys ? .read : .store
             if request.method == .post {
                 unsafe routeMany(line, request, shape, kind: kind, table: path.table)
+            } else if request.method == .delete {
+                routePrefix(line, request, shape, path)
             } else {
                 routeListing(line, request, shape, path, withRecords: route == .records)
             }
@@ -78,8 +82,8 @@ extension Shard {
             routeSubscribe(line, request, shape, path)
         case .ownRecord: routeOwnKey(line, request, shape, path)
         case .ownKeys: routeOwnKeys(line, request, shape)
-        case .signup: routeSignup(line, request, shape)
-        case .session: routeSession(line, request, shape)
+        case .signup where request.method == .post: routeSignup(line, request, shape)
+        case .session where request.method == .post: routeSession(line, request, shape)
         case .renewal: routeRenewal(line, request, shape)
         case .usage: routeUsage(line, request, shape, .usageByHour)
         case .usageStats: routeUsage(line, request, shape, .usageTotals)
@@ -102,12 +106,13 @@ extension Shard {
                         start: name.utf8Start, count: name.utf8CodeUnitCount))
             }
             replyHome(line, shape)
-        case .page: replyPage(line, request.path, shape)
+        case .page, .signup, .session: replyPage(line, request.path, shape)
         case .health: unsafe replyJSON(line, shape, http.healthBody)
         case .ready: replyReady(line, shape)
         case .metrics: replyMetrics(line, request, shape)
         case .stats: replyStats(line, shape)
         case .membership: replyMembership(line, request, shape)
+        case .tables: routeTables(line, shape)
         case .connections, .connection: routeConnections(line, request, shape)
         case .snapshot: takeSnapshot(line, shape)
         case .join: routeJoin(line, request, shape)
@@ -226,7 +231,8 @@ extension Shard {
             case .root: .home
             case .ownKey: .ownRecord
             case .none: unsafe Route.fixed(raw.bytes)
-            case .subscribe, .subscribers, .ownKeys, .ownStream, .badTable, .badKey, .badEncoding:
+            case .count, .subscribe, .subscribers, .ownKeys, .ownStream, .badTable, .badKey,
+                .badEncoding:
                 nil
             }
         return route?.row.operation(head.method).map { $0.body != .none } ?? false

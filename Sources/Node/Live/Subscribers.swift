@@ -64,6 +64,15 @@ import Wire
         return askSerial
     }
 
+    /// Visits the first `most` topics of a stream.
+    func forEachTopic(of stream: UInt32, most: Int = .max, _ visit: (Topic) -> Void) {
+        var (next, left) = unsafe (slots.place(stream).pointee.firstSubscription, most)
+        while next != TopicIndex.none, left > 0 {
+            visit(topics.topic(of: next))
+            (next, left) = unsafe (topics.subscription(next).pointee.nextOfStream, left - 1)
+        }
+    }
+
     /// A random number below `bound`, for jitter.
     mutating func roll(_ bound: UInt64) -> UInt64 {
         random ^= random << 13

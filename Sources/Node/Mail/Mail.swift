@@ -13,8 +13,10 @@ import Machine
     let askedReads: UnsafeMutablePointer<AskedRead>
     /// This turn's answers to other shards that reveal a write: they leave after the commit point.
     var revealingAnswers: [UnsafeMutableRawPointer] = unsafe []
-    /// Requests about many keys that found a mailbox full.
-    var stalledRequests: [UnsafeMutablePointer<ManyKeysRequest>] = unsafe []
+    /// Work that goes on in the next turn: it found a mailbox full, or has had its share of this turn.
+    var postponed: [(inout Shard) -> Void] = []
+    /// The requests of this shard's clients that count or delete by prefix, and have no reply yet.
+    var prefixRequests = 0
     /// Answers to each shard that found its mailbox full.
     var backlogs: [[UnsafeRawBufferPointer]]
     /// In this turn a request waits for room in the mailbox of its key's shard.

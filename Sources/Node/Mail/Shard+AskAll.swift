@@ -4,16 +4,18 @@ import Storage
 /// A question that is on its way to all shards, with the answers so far.
 private final class ShardSurvey: @unchecked Sendable {
     let asker: Int
-    let ask: @Sendable (inout Shard) -> [UInt8]
+    /// Does one step. nil: the answer needs more.
+    let begin: @Sendable () -> (inout Shard) -> (any Sendable)?
     /// Only the asker calls this.
-    let then: (inout Shard, [[UInt8]]) -> Void
-    let answers: Guarded<[[UInt8]?]>
+    let then: (inout Shard, [(any Sendable)?]) -> Void
+    let answers: Guarded<[(any Sendable)?]>
 
     init(
-        asker: Int, shards: Int, _ ask: @escaping @Sendable (inout Shard) -> [UInt8],
-        _ then: @escaping (inout Shard, [[UInt8]]) -> Void
+        asker: Int, shards: Int,
+        _ begin: @escaping @Sendable () -> (inout Shard) -> (any Sendable)?,
+        _ then: @escaping (inout Shard, [(any Sendable)?]) -> Void
     ) {
-        (self.asker, self.ask, self.then) = (asker, ask, then)
+        (self.asker, self.begin, self.then) = (asker, begin, then)
         answers = Guarded(Array(repeating: nil, count: shards))
     }
 }
@@ -23,40 +25,102 @@ private final class ShardSurvey: @unchecked Sendable {
     var survey: Unmanaged<ShardSurvey>
 }
 
+/// Long work that every shard does for itself, in short steps between other requests.
+protocol ShardJob: Sendable {
+    associatedtype Answer: Sendable
+
+    mutating func step(on shard: inout Shard) -> JobStep<Answer>
+}
+
+enum JobStep<Answer> {
+    case more
+    /// Nothing can be done before the next turn.
+    case waits
+    case done(Answer)
+}
+
 extension Shard {
+    /// From this time after the start of a turn, a job does only one step in it.
+    private static var jobsNs: UInt64 { 500_000 }
+
     /// Runs `ask` on every shard, and then `then` on this one, with the answers in the order of the
     /// shards. For rare requests only: it allocates, and does not wait for room in the mailboxes.
     mutating func askAllShards(
         _ ask: @escaping @Sendable (inout Shard) -> [UInt8],
         then: @escaping (inout Shard, [[UInt8]]) -> Void
     ) {
-        let survey = ShardSurvey(asker: number, shards: store.shardCount, ask, then)
+        runOnAllShards(SingleStep(ask: ask), then: then)
+    }
+
+    /// Like `askAllShards`. Each shard runs a copy of the job.
+    mutating func runOnAllShards<Job: ShardJob>(
+        _ job: Job, then: @escaping (inout Shard, [Job.Answer]) -> Void
+    ) {
+        let survey = ShardSurvey(asker: number, shards: store.shardCount) {
+            var job = job
+            return { shard in
+                repeat {
+                    switch job.step(on: &shard) {
+                    case .more: break
+                    case .waits: return nil
+                    case .done(let answer): return answer
+                    }
+                } while Clock.monotonicNs() &- shard.turn.startNs < Self.jobsNs
+                return nil
+            }
+        } _: { shard, answers in
+            then(&shard, answers.compactMap { $0 as? Job.Answer })
+        }
         for shard in 0..<store.shardCount where shard != number { post(survey, to: shard) }
-        answer(survey)
+        answer(survey, survey.begin())
     }
 
     mutating func receiveSurvey(_ message: UnsafeRawBufferPointer) {
         let survey = unsafe message.load(as: SurveyMessage.self).survey.takeRetainedValue()
-        if survey.asker == number { finish(survey) } else { answer(survey) }
+        if survey.asker == number { finish(survey) } else { answer(survey, survey.begin()) }
+    }
+
+    @inline(__always)
+    mutating func resumePostponed() {
+        if !mail.postponed.isEmpty { runPostponed() }
+    }
+
+    @inline(never)
+    private mutating func runPostponed() {
+        let steps = mail.postponed
+        mail.postponed = []
+        for step in steps { step(&self) }
     }
 
     /// The last shard to answer returns the survey to the asker.
-    private mutating func answer(_ survey: ShardSurvey) {
-        let (answer, shard) = (survey.ask(&self), number)
+    private mutating func answer(
+        _ survey: ShardSurvey, _ work: @escaping (inout Shard) -> (any Sendable)?
+    ) {
+        guard let answer = work(&self) else {
+            return mail.postponed.append { $0.answer(survey, work) }
+        }
+        let shard = number
         let isLast = survey.answers.withLock {
             $0[shard] = answer
-            return !$0.contains(nil)
+            return $0.allSatisfy { $0 != nil }
         }
         guard isLast else { return }
         if survey.asker == number { finish(survey) } else { post(survey, to: survey.asker) }
     }
 
     private mutating func finish(_ survey: ShardSurvey) {
-        survey.then(&self, survey.answers.withLock { $0.map { $0 ?? [] } })
+        survey.then(&self, survey.answers.withLock { $0 })
     }
 
     private mutating func post(_ survey: ShardSurvey, to shard: Int) {
         let message = unsafe SurveyMessage(survey: .passRetained(survey))
         unsafe withUnsafeBytes(of: message) { unsafe postCopy($0, to: shard) }
     }
+}
+
+/// A job that is short enough for one step.
+struct SingleStep<Answer: Sendable>: ShardJob {
+    let ask: @Sendable (inout Shard) -> Answer
+
+    func step(on shard: inout Shard) -> JobStep<Answer> { .done(ask(&shard)) }
 }

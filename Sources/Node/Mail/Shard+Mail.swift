@@ -332,7 +332,7 @@ extension Shard {
     }
 
     mutating func hasBacklog() -> Bool {
-        if unsafe !mail.stalledRequests.isEmpty || !resp.pointee.stalled.isEmpty
+        if unsafe !mail.postponed.isEmpty || !resp.pointee.stalled.isEmpty
             || live.publisher.behindCount > 0
         {
             return true

@@ -110,6 +110,16 @@ extension Shard {
         case .queryEnded(let number, let result):
             let step = peers.leaseWaiters.querySteps.removeValue(forKey: number)
             step?(&self, result)
+        case .connectionsListed(let number, let answers):
+            guard let step = peers.leaseWaiters.querySteps.removeValue(forKey: number) else {
+                break
+            }
+            peers.leaseWaiters.connectionRows[number] = answers
+            step(&self, answers.count)
+        case .listConnections(let closing, let id, let asker):
+            gatherConnections(closing: closing) { shard, rows in
+                shard.peers.exchange.send(.sendMessage(.connections(id: id, rows), to: asker))
+            }
         case .draft(let round, let stamp, let replicas):
             peers.replicas = replicas
             draft(round: round, after: stamp)

@@ -34,6 +34,8 @@ struct LeaseWaiters {
     var barriers: [(number: UInt64, condition: Condition)] = []
     var receiptSteps: [UInt64: (inout Shard, Receipts) -> Void] = [:]
     var querySteps: [UInt64: (inout Shard, Int?) -> Void] = [:]
+    /// The answers to a query, until its step runs.
+    var connectionRows: [UInt64: [Origin: ConnectionRows]] = [:]
     /// For each connection that awaits another node's write, the number of its wait.
     var suspended: [UInt32: UInt64] = [:]
     var lastWait: UInt64 = 0

@@ -24,6 +24,18 @@ extension Shard {
         peers.exchange.send(.askPeers(query))
     }
 
+    /// Asks one member, or all that live, to list their connections or to close one. `step` gets
+    /// the answers that came in time.
+    mutating func askPeers(
+        _ member: Origin?, closing address: String?,
+        _ step: @escaping (inout Shard, [Origin: ConnectionRows]) -> Void
+    ) {
+        let wait = peers.leaseWaiters.lastWait + 1
+        askPeers(.connections(of: member, closing: address)) { shard, _ in
+            step(&shard, shard.peers.leaseWaiters.connectionRows.removeValue(forKey: wait) ?? [:])
+        }
+    }
+
     /// Writes the header `X-Needletail-Token`. The token is the newest stamp of any shard on this
     /// node, so it covers the write. For a strong write it is the strong log's stamp, with origin
     /// 0.
@@ -84,7 +96,8 @@ extension Shard {
         let parts = unsafe Array(raw[Int(path.start)..<Int(path.end)]).split(
             separator: UInt8(ascii: "/"))
         guard needsAgreement(nil, wanted ?? .inherited, isRead: true), let last = parts.last,
-            parts.count <= 2, last.elementsEqual("keys".utf8) || last.elementsEqual("store".utf8)
+            parts.count <= 2,
+            ["keys", "store", "count"].contains(where: { last.elementsEqual($0.utf8) })
         else { return false }
         let name = parts.count == 2 ? parts[0] : ArraySlice("\(TableName.defaultName)".utf8)
         return unsafe name.withUnsafeBytes { unsafe store.table($0, adding: false) } == nil

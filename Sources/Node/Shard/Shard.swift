@@ -145,7 +145,7 @@ import Wire
             readMailboxes()
             takeCheckedSignatures()
             resumeRunnable()
-            resumeManyKeys()
+            resumePostponed()
             if !transport.room.waiters.isEmpty { resumeRoomWaiters() }
             resumeTransactions()
             continueLongCommands()

@@ -155,6 +155,7 @@ public enum Node {
         var accounts = AccountSettings(
             configuration,
             jwtKey: signingKey)
+        accounts.isLocalMode = settings.isLocalMode
         if let source = configuration.tokenKeys {
             accounts.keys = try TokenKeys.start(source, log, accounts.shared.ends)
         }

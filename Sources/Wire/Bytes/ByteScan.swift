@@ -165,26 +165,24 @@ enum ByteScan {
         return index
     }
 
-    /// The end of a path segment that needs no decoding. The scan stops at `%`, at `/` and at every
-    /// byte that `targetStop` stops at.
+    /// The end of a path that needs no decoding. The scan stops at `%`, and at every byte that
+    /// `targetStop` stops at.
     @inline(__always)
-    static func plainSegmentEnd(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
+    static func plainPathEnd(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
         var index = start
         while index &+ 16 <= end {
             let lanes = bytes.lanes(index)
             let spoilt = ~lanes.sevenBitsReach(0x21) | lanes.sevenBitsReach(0x7F)
             let other =
                 lanes.sevenBitsDiffer(from: 0x23) & lanes.sevenBitsDiffer(from: 0x25)
-                & lanes.sevenBitsDiffer(from: 0x2F) & lanes.sevenBitsDiffer(from: 0x3F)
+                & lanes.sevenBitsDiffer(from: 0x3F)
             let stop = (spoilt | ~other | lanes).firstMarked
             index &+= stop
             if stop < 16 { return index }
         }
         while index < end {
             let byte = bytes.byte(index)
-            if byte < 0x21 || byte >= 0x7F || byte == 0x23 || byte == 0x3F || byte == 0x25
-                || byte == 0x2F
-            {
+            if byte < 0x21 || byte >= 0x7F || byte == 0x23 || byte == 0x3F || byte == 0x25 {
                 return index
             }
             index &+= 1

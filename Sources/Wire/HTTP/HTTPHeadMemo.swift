@@ -102,7 +102,7 @@ public struct HTTPHeadMemo: ~Copyable {
         _ bytes: RawSpan, keyPlace: Int, connection: UInt32, limits: borrowing HTTPLimits
     ) -> (keyEnd: Int, headEnd: Int, section: Section)? {
         let end = min(bytes.byteCount, limits.headBytesMax)
-        let stop = ByteScan.plainSegmentEnd(bytes, from: keyPlace, to: end)
+        let stop = ByteScan.plainPathEnd(bytes, from: keyPlace, to: end)
         guard stop < end, bytes.byte(stop) == 0x20, stop &- 4 <= limits.targetBytesMax else {
             return nil
         }

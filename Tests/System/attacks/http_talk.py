@@ -22,7 +22,7 @@ HEADERS = ["If-Match: *", 'If-Match: "1"', "If-None-Match: *", "Content-Type: te
            "X-API-Key: ntl_none", "Authorization: Bearer a.b.c", "Authorization: Basic Og==", "Last-Event-ID: 0-0.0",
            "X-Forwarded-For: 127.0.0.1", "Range: bytes=0-3", "X-Consistency: strong"]
 PAGES = ["/", "/health", "/ready", "/metrics", "/stats", "/membership", "/client", "/openapi.json", "/apikeys", "/usage",
-         "/admin/users", "/admin/connections", "/v1/kv/owned1", "/v1/kv?prefix=", "/file/x", "/signup", "/no/such/page"]
+         "/admin/users", "/admin/tables", "/admin/connections", "/v1/kv/owned1", "/v1/kv?prefix=", "/file/x", "/signup", "/no/such/page"]
 
 
 def request(random, tokens):

@@ -62,6 +62,17 @@ export async function run({ client, node, direct, control }) {
       equal(await get(key('a%2Fb')), undefined)
     },
 
+    async 'stores for a while, counts and deletes by prefix, and watches a key with slashes'() {
+      equal(await post(`${node}/${table}/store?ttl=1h`, { 'p/1/a': 1, 'p/2': 2 }, { token }), { stored: 2 })
+      equal(typeof (await get(key('p/1/a'))).expires_at, 'number')
+      const one = listener(`/${table}/subscribe/p/1/a`)
+      await one.until('+p/1/a=1')
+      equal(await get(`${node}/${table}/count?prefix=p/`), { count: 2 })
+      equal(await remove(`${node}/${table}/keys?prefix=p/`, { token }), { deleted: 2 })
+      await one.until('p/1/a Deleted')
+      one.stop()
+    },
+
     async 'delivers the present state, then every change, until it is stopped'() {
       await put(key('s1'), 'one', { token })
       const all = listener(`/${table}/subscribe?prefix=s`)
@@ -161,7 +172,7 @@ export async function run({ client, node, direct, control }) {
     },
 
     async 'refuses an address it can not watch'() {
-      for (const path of ['/t/key/k', '/t/subscribe/k/more', '/t/subscribe?expires=5', '/client']) {
+      for (const path of ['/t/key/k', '/t/subscribers/k', '/t/subscribe?expires=5', '/client']) {
         equal((await refusal((async () => watch(node + path, () => {}))())).name, 'TypeError')
       }
     },

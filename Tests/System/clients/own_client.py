@@ -60,6 +60,15 @@ def run(node, trouble):
         assert delete(key("a%2Fb"), token)["message"] == "Deleted locally"
         assert get(key("a%2Fb")) is None
 
+    def stores_for_a_while_counts_and_deletes_by_prefix_and_watches_a_key_with_slashes():
+        assert post(f"{node}/{table}/store?ttl=1h", {"p/1/a": 1, "p/2": 2}, token) == {"stored": 2}
+        assert "expires_at" in get(key("p/1/a"))
+        one = Listener(f"/{table}/subscribe/p/1/a")
+        one.until("+p/1/a=1")
+        assert get(f"{node}/{table}/count?prefix=p/") == {"count": 2}
+        assert delete(f"{node}/{table}/keys?prefix=p/", token) == {"deleted": 2}
+        one.until("p/1/a Deleted")
+
     def reaches_the_present_state_after_drains_kills_and_cuts():
         for name in ["r1", "r2", "r3"]:
             put(key(name), 0, token)
@@ -104,6 +113,7 @@ def run(node, trouble):
 
     for test in [
             writes_reads_changes_and_deletes_a_record, reaches_the_present_state_after_drains_kills_and_cuts,
+            stores_for_a_while_counts_and_deletes_by_prefix_and_watches_a_key_with_slashes,
             notices_a_network_that_is_gone_without_a_word,
             a_closed_table_needs_a_token_and_a_function_has_the_next]:
         try:

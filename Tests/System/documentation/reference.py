@@ -11,7 +11,6 @@ from place import ADDRESS, ADMIN, Place
 ELSEWHERE = {
     "/admin/connections/{address}": "it needs the address of another client",
     "/apikeys/{id}": "it needs the id of a key",
-    "/token/refresh": "it needs the refresh token of a login",
     "/cluster/join": "members say it to each other",
 }
 
@@ -58,13 +57,11 @@ def answer_to(place, language, source, is_stream, is_text):
             capture_output=True, text=True)
         text = ended.stdout
     elif language == "JavaScript":
-        if source.startswith("await "):
-            source = f"console.log(JSON.stringify({source}))"
+        source = re.sub(r"(?ms)^await .*", lambda call: f"console.log(JSON.stringify({call[0]}))", source)
         text = place.play("js", SETUP[language] + source.replace(
             ", console.log", ", (change) => console.log(JSON.stringify(change))"), LIMIT_S)[1]
     else:
-        if source.startswith("needletail."):
-            source = f"print(json.dumps({source}))"
+        source = re.sub(r"(?ms)^needletail\..*", lambda call: f"print(json.dumps({call[0]}))", source)
         text = place.play("python", SETUP[language] + source.replace(
             "print(change)", "print(json.dumps(change))"), LIMIT_S)[1]
     if is_text:

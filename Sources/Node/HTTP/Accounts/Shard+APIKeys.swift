@@ -49,8 +49,10 @@ extension Shard {
         }
         let nowMs = UInt64(turn.wallMs)
         let secret = unsafe APIKey.make(random: Randomness.bytes(APIKey.randomBytes).span.bytes)
+        let id = Randomness.identifier()
         let key = StoredKey(
-            id: Randomness.identifier(), user: principal.user, owner: owner, name: asked.name,
+            id: principal.user == .admin && settings.isLocalMode ? id.forLocalAdmin : id,
+            user: principal.user, owner: owner, name: asked.name,
             key: secret, scopes: asked.scopes, read: asked.read, write: asked.write,
             expiresAtMs: asked.expiresInDays.map { nowMs + $0 * 86_400_000 } ?? 0,
             createdAtMs: nowMs)

@@ -65,6 +65,9 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         if isLoading { return replyLoading(line, shape) }
+        if settings.isLocalMode, AccountBody.isAdminWithoutSecret(request) {
+            return routeLocalAdmin(line, request, shape)
+        }
         let name: UnsafeRawBufferPointer
         let secret: UnsafeRawBufferPointer
         do throws(RequestRefusal) {

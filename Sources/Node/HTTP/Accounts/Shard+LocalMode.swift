@@ -1,3 +1,4 @@
+import Accounts
 import HTTPAPI
 import Keyspace
 import Machine
@@ -17,6 +18,21 @@ extension Shard {
     /// proxy runs as another user.
     mutating func isLocal(_ line: Line, _ request: borrowing Request) -> Bool {
         hasLocalHead(request) && isOwnUser(line)
+    }
+
+    /// `POST /auth/admin` without a secret. The OS user who runs the node can read its signing key
+    /// anyway. A web page in that user's browser cannot, so only the node's own pages get a token.
+    mutating func routeLocalAdmin(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        guard isLocal(line, request),
+            let port = SocketAddress.local(of: transport.fd(of: line))?.port,
+            request.hasNoForeignOrigin(port: port)
+        else {
+            return replyError(
+                line, shape, .forbidden,
+                "Only the user who runs the node gets the admin's token without a secret: at localhost, without a proxy, and not from another site's page"
+            )
+        }
+        order(.admitLocalAdmin, line, shape)
     }
 
     /// The part of `isLocal` that depends only on the header fields.

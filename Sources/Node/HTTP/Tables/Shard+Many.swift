@@ -67,6 +67,11 @@ extension Shard {
         guard let consistency = request.consistency else {
             return replyError(line, shape, .badRequest, .badConsistency)
         }
+        switch unsafe TTL.find(in: request.queryItems, request.bytes.bytes) {
+        case .absent: break
+        case .lasts(let milliseconds): work.ttlMs = milliseconds
+        case .malformed: return replyError(line, shape, .badRequest, .badTTL)
+        }
         work.consistency = consistency
         work.needsSync = consistency == .strong && kind == .store
         guard let table = unsafe store.table(name, for: work.asker, writes: kind == .store) else {
@@ -126,14 +131,6 @@ extension Shard {
         }
     }
 
-    /// Continues the requests that found a mailbox full in the last turn.
-    mutating func resumeManyKeys() {
-        guard unsafe !mail.stalledRequests.isEmpty else { return }
-        let stalled = unsafe mail.stalledRequests
-        unsafe mail.stalledRequests = unsafe []
-        for place in unsafe stalled.indices { unsafe continueManyKeys(stalled[place]) }
-    }
-
     /// Sends requests for as many keys as the window allows, and replies when all keys are done.
     private mutating func continueManyKeys(_ keysRequest: UnsafeMutablePointer<ManyKeysRequest>) {
         while true {
@@ -144,7 +141,7 @@ extension Shard {
                 guard unsafe ask(keysRequest, item) else {
                     unsafe keysRequest.pointee.pending = unsafe item
                     if unsafe keysRequest.pointee.inFlight == 0 {
-                        unsafe mail.stalledRequests.append(keysRequest)
+                        mail.postponed.append { unsafe $0.continueManyKeys(keysRequest) }
                     }
                     return
                 }

@@ -1,0 +1,53 @@
+public import Keyspace
+
+/// A place among one shard's records of a table that have a prefix. It stays valid while records
+/// change: a record that is there the whole time is visited once.
+public struct PrefixWalk: Sendable {
+    public let table: TableNumber
+    public let prefix: [UInt8]
+    private var after: [UInt8] = []
+    public private(set) var isAtEnd = false
+
+    public init(_ table: TableNumber, prefix: [UInt8] = []) {
+        self.table = table
+        self.prefix = prefix
+    }
+
+    /// Examines the next `steps` records, and visits those that have not expired. `visit` must not
+    /// change the keyspace.
+    public mutating func advance(in store: inout Store, steps: Int, _ visit: (Record) -> Void) {
+        let (table, after) = (table, after)
+        (self.after, isAtEnd) = unsafe prefix.withUnsafeBytes { prefix in
+            var page = unsafe after.withUnsafeBytes {
+                unsafe store.keyspace.list(table, prefix: prefix, after: $0, steps: steps)
+            }
+            while let record = store.keyspace.next(&page, at: store.wallMs) { visit(record) }
+            return (page.last.map { unsafe Array($0.key) } ?? after, page.isAtEnd)
+        }
+    }
+}
+
+extension Store {
+    /// The most records of a table that one shard examines for `size`.
+    private static var sampleMax: Int { 1024 }
+
+    /// A table's records on this shard, and the bytes of their keys and values. For a large table
+    /// the bytes are estimated from its first records: a counter would slow down every write.
+    public mutating func size(of table: TableNumber) -> (keys: Int, bytes: Int) {
+        let keys = keyspace.count(of: table)
+        var (walk, seen, bytes) = (PrefixWalk(table), 0, 0)
+        walk.advance(in: &self, steps: Self.sampleMax) {
+            seen += 1
+            bytes += $0.keyCount + $0.valueCount
+        }
+        if walk.isAtEnd { return (seen, bytes) }
+        return (keys, Int(Double(bytes) / Double(max(1, seen)) * Double(keys)))
+    }
+
+    /// Whether a reply may reveal the write at this position. If that takes a sync, asks for it.
+    public mutating func makeSafe(_ position: CommitPosition) -> Bool {
+        if position <= commitPoint.safe { return true }
+        if commitPoint.waitsForDisk { unsafe journal?.pointee.wantSync(upTo: position, from: 0) }
+        return false
+    }
+}
