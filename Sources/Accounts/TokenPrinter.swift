@@ -12,19 +12,27 @@ public enum TokenPrinter {
         -> Int32
     {
         do throws(SystemError) {
-            let shared = request.secret == nil ? try clusterKey() : nil
-            let key = if let shared { shared } else { try Self.key(request) }
-            guard let signer = unsafe TokenSigner(key: key.span.bytes) else { return 1 }
-            let made = ApplicationClaims.Made(
-                subject: Array(request.subject.utf8),
-                expiresAtS: (Clock.wallMs() + UInt64(request.lifetimeMs)) / 1000,
-                read: request.read.map { $0.map { Array($0.utf8) } },
-                write: request.write.map { $0.map { Array($0.utf8) } }, isAdmin: request.isAdmin)
-            return print(signer.sign(made) + [0x0A], to: 1) ? 0 : 1
+            return print(try sign(request, clusterKey: clusterKey) + [0x0A], to: 1) ? 0 : 1
         } catch {
             _ = print(Array("needletail: token: \(error)\n".utf8), to: 2)
             return 1
         }
+    }
+
+    public static func sign(
+        _ request: TokenRequest, clusterKey: () throws(SystemError) -> [UInt8]?
+    ) throws(SystemError) -> [UInt8] {
+        let shared = request.secret == nil ? try clusterKey() : nil
+        let key = if let shared { shared } else { try Self.key(request) }
+        guard let signer = unsafe TokenSigner(key: key.span.bytes) else {
+            throw SystemError("sign a token", EINVAL)
+        }
+        let made = ApplicationClaims.Made(
+            subject: Array(request.subject.utf8),
+            expiresAtS: (Clock.wallMs() + UInt64(request.lifetimeMs)) / 1000,
+            read: request.read.map { $0.map { Array($0.utf8) } },
+            write: request.write.map { $0.map { Array($0.utf8) } }, isAdmin: request.isAdmin)
+        return signer.sign(made)
     }
 
     private static func key(_ request: TokenRequest) throws(SystemError) -> [UInt8] {

@@ -4,8 +4,8 @@ internal import Glibc
 /// TLS over the socket of a link whose engine is on another machine. The server's certificate has
 /// to name the host that we connect to, and an authority that this machine trusts has to have
 /// signed it.
-@safe final class EngineTLS {
-    enum Outcome {
+@safe public final class EngineTLS {
+    public enum Outcome {
         case moved(Int)
         /// The call must wait until the socket is readable (`toRead`) or writable.
         case waits(toRead: Bool)
@@ -13,9 +13,12 @@ internal import Glibc
     }
 
     private let handle: OpaquePointer
+    /// What errors call the other side.
+    private let peer: String
 
     /// The caller keeps ownership of the socket.
-    init?(_ socket: Int32, host: String) {
+    public init?(_ socket: Int32, host: String, peer: String = "engine") {
+        self.peer = peer
         ERR_clear_error()
         guard let context = unsafe SSL_CTX_new(TLS_client_method()) else { return nil }
         // The session keeps its own reference to the context.
@@ -46,12 +49,12 @@ internal import Glibc
 
     deinit { unsafe SSL_free(handle) }
 
-    func read(into room: UnsafeMutableRawPointer, _ count: Int) -> Outcome {
+    public func read(into room: UnsafeMutableRawPointer, _ count: Int) -> Outcome {
         ERR_clear_error()
         return outcome(unsafe SSL_read(handle, room, Int32(clamping: count)))
     }
 
-    func write(_ bytes: UnsafeRawPointer, _ count: Int) -> Outcome {
+    public func write(_ bytes: UnsafeRawPointer, _ count: Int) -> Outcome {
         ERR_clear_error()
         return outcome(unsafe SSL_write(handle, bytes, Int32(clamping: count)))
     }
@@ -61,12 +64,12 @@ internal import Glibc
         switch unsafe SSL_get_error(handle, result) {
         case SSL_ERROR_WANT_READ: return .waits(toRead: true)
         case SSL_ERROR_WANT_WRITE: return .waits(toRead: false)
-        case SSL_ERROR_ZERO_RETURN: return .closed(why: "the engine closed the connection")
+        case SSL_ERROR_ZERO_RETURN: return .closed(why: "the \(peer) closed the connection")
         default:
             let refusal = unsafe SSL_get_verify_result(handle)
             if refusal != Int(X509_V_OK) {
                 let reason = unsafe String(cString: X509_verify_cert_error_string(refusal))
-                return .closed(why: "the engine's certificate is refused: \(reason)")
+                return .closed(why: "the \(peer)'s certificate is refused: \(reason)")
             }
             guard let reason = unsafe ERR_reason_error_string(ERR_get_error()) else {
                 return .closed(why: "the secure connection broke off")

@@ -12,7 +12,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
     case ownRecord, ownKeys, ownStream, ownStreams
     case home, page
     case health, ready, metrics, stats, membership
-    case snapshot, tables, connections, connection
+    case snapshot, backup, tables, connections, connection
     case join
 
     /// Who may use an operation.
@@ -314,6 +314,10 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/cluster/join",
                 post: Operation(summary: "Join this node's cluster", body: .sealed))
+        case .backup:
+            Row(
+                path: "/admin/backup",
+                get: Operation(summary: "Download a backup", access: .admin))
         case .snapshot:
             Row(
                 path: "/admin/snapshot",

@@ -182,31 +182,12 @@ public struct Salvage: Sendable {
     /// log up to the first damage in it. A node starts there without complaint; `report` lists the
     /// missing data.
     public func write(from disk: any Disk, into other: any Disk) throws(DiskFailure) {
-        guard let manifest = recovery.manifest else { return }
+        guard let (manifest, segments) = recovery.closed(verdicts) else { return }
         try other.makeDirectory(FileNames.logs)
-        var runs: [Manifest.Run] = []
-        for (logs, each) in zip(recovery.epochs, verdicts) {
-            var run = Manifest.Run(number: logs[0].epoch.number, salt: logs[0].epoch.salt, logs: [])
-            for (log, verdict) in zip(logs, each) {
-                let isNeeded = verdict.last > log.start
-                run.logs.append(
-                    Manifest.Log(
-                        start: log.start, end: verdict.last,
-                        firstSegment: isNeeded ? log.firstSegment : 0))
-                guard isNeeded else { continue }
-                for (sequence, bytes) in zip(log.sequences, verdict.segmentBytes) {
-                    try Salvage.copy(disk, log.segment(sequence).path, bytes, into: other)
-                }
-            }
-            runs.append(run)
-        }
+        for (path, bytes) in segments { try Salvage.copy(disk, path, bytes, into: other) }
         try other.syncDirectory(FileNames.logs)
-        var number: UInt64 = 0
-        if let snapshot = recovery.snapshot {
-            try rewrite(disk, snapshot, into: other)
-            number = snapshot.header.number
-        }
-        try Manifest(node: manifest.node, snapshot: number, runs: runs).write(other)
+        if let snapshot = recovery.snapshot { try rewrite(disk, snapshot, into: other) }
+        try manifest.write(other)
     }
 
     private static func copy(

@@ -87,7 +87,7 @@ extension Disk {
     }
 
     /// Writes an array.
-    func write(_ file: DiskFile, _ bytes: [UInt8], at offset: Int = 0) throws(DiskFailure) {
+    public func write(_ file: DiskFile, _ bytes: [UInt8], at offset: Int = 0) throws(DiskFailure) {
         var failure: DiskFailure?
         unsafe bytes.withUnsafeBytes { raw in
             do throws(DiskFailure) { unsafe try write(file, at: offset, raw) } catch {
@@ -98,7 +98,7 @@ extension Disk {
     }
 
     /// A small file's bytes; nil when it is longer than `bytesMax`.
-    func contents(_ path: String, bytesMax: Int) throws(DiskFailure) -> [UInt8]? {
+    public func contents(_ path: String, bytesMax: Int) throws(DiskFailure) -> [UInt8]? {
         let file = try open(path, forWriting: false)
         defer { close(file) }
         let count = try size(file)

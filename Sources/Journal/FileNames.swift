@@ -11,11 +11,18 @@ public enum FileNames {
     public static let manifest = "manifest"
     public static let snapshot = "storage.db"
     public static let logs = "journal"
+    /// In a backup, and in a directory that was restored from one. The journal does not read it.
+    public static let options = "options"
     public static let besideSuffix = ".new"
     public static let snapshotBeside = snapshot + besideSuffix
 
     public static func segment(epoch: UInt64, shard: Int, sequence: UInt32) -> String {
         "\(logs)/\(epoch)-\(shard)-\(sequence).log"
+    }
+
+    static func belongsInBackup(_ path: String) -> Bool {
+        [manifest, snapshot, options].contains(path)
+            || path.hasPrefix(logs + "/") && parse(String(path.dropFirst(logs.count + 1))) != nil
     }
 
     /// Parses a segment's file name, without its directory; nil for any other file.

@@ -96,7 +96,7 @@ public struct JournalSource: Hashable, Sendable {
             reader.step(over: frame)
         }
         verdict.segmentBytes.append(reader.offset)
-        if end != nil, verdict.last == end { return true }
+        if let end, verdict.last >= end { return true }
         if isLeft {
             // The next segment was durable, though empty, before this frame was written.
             let following = segment(reader.segment.sequence + 1)
@@ -112,7 +112,7 @@ public struct JournalSource: Hashable, Sendable {
 
     private func isNext(_ frame: Frame, _ next: CommitPosition?) -> Bool {
         guard let next else { return true }
-        return frame.first == next && frame.first - 1 != end ?? .max
+        return frame.first == next && frame.first - 1 < end ?? .max
     }
 
     private func require(

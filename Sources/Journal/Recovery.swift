@@ -33,10 +33,20 @@ public struct Recovery: Sendable {
     public var nextEpoch: UInt64 { (manifest?.runs.last?.number ?? 0) + 1 }
 
     /// Reads the manifest and the snapshot's metadata. Changes nothing.
-    public static func open(_ disk: any Disk) throws(JournalFailure) -> Recovery {
+    ///
+    /// `ends` is for a directory in which a node runs: its journals are read only up to there.
+    public static func open(
+        _ disk: any Disk, endingAt ends: [CommitPosition]? = nil
+    ) throws(JournalFailure) -> Recovery {
         let contents = try Contents.read(disk)
-        guard let manifest = contents.manifest else {
+        guard var manifest = contents.manifest else {
             return try empty(disk, contents)
+        }
+        if let ends, var run = manifest.closed(at: ends).runs.last {
+            for (shard, log) in run.logs.enumerated() where log.end == log.start {
+                run.logs[shard].firstSegment = 0
+            }
+            manifest.runs[manifest.runs.count - 1] = run
         }
         let snapshot = try snapshot(disk, contents, manifest)
         return try Recovery(manifest, snapshot, contents)
@@ -204,6 +214,32 @@ public struct Recovery: Sendable {
                     count: epoch.shards)))
         return Manifest(
             node: epoch.node, snapshot: snapshot?.header.number ?? 0, runs: runs)
+    }
+
+    /// What a copy of the directory needs beside the snapshot: a manifest in which every journal has
+    /// ended, and the valid part of each segment. Nil for an empty directory.
+    func closed(
+        _ verdicts: [[JournalSource.Verdict]]
+    ) -> (manifest: Manifest, segments: [(path: String, bytes: Int)])? {
+        guard let node else { return nil }
+        var closed = Manifest(node: node, snapshot: snapshot?.header.number ?? 0, runs: [])
+        var segments: [(path: String, bytes: Int)] = []
+        for (logs, each) in zip(epochs, verdicts) {
+            var run = Manifest.Run(number: logs[0].epoch.number, salt: logs[0].epoch.salt, logs: [])
+            for (log, verdict) in zip(logs, each) {
+                let isNeeded = verdict.last > log.start
+                run.logs.append(
+                    Manifest.Log(
+                        start: log.start, end: verdict.last,
+                        firstSegment: isNeeded ? log.firstSegment : 0))
+                guard isNeeded else { continue }
+                segments += zip(log.sequences, verdict.segmentBytes).map {
+                    (log.segment($0).path, $1)
+                }
+            }
+            closed.runs.append(run)
+        }
+        return (closed, segments)
     }
 
     // MARK: Parts

@@ -128,7 +128,7 @@ public struct Configuration: Sendable {
     }
 
     /// Describes a conflict between options that are each valid alone.
-    func contradiction() -> String? {
+    public func contradiction() -> String? {
         if bodyBudgetBytes < valueBytesMax {
             return "--body-budget: \(ValueText.size(bodyBudgetBytes)) is less than --max-value, "
                 + "\(ValueText.size(valueBytesMax)), so the largest value could never arrive; "

@@ -10,6 +10,10 @@ public enum Invocation: Sendable {
     case exportDump(String, Configuration)
     /// `check DIR`: reports the integrity of a data directory.
     case check(CheckRequest)
+    /// `backup URL|DIR DEST`: writes a backup.
+    case backup(BackupRequest)
+    /// `restore SRC DIR`: makes a data directory from a backup.
+    case restore(String, directory: String)
     /// `cert`: makes a certificate for this machine.
     case cert(CertRequest)
     /// `token --sub NAME`: prints a token.
@@ -31,6 +35,12 @@ public enum Invocation: Sendable {
         if arguments.first == "token" {
             return try TokenCommand.read(
                 Array(arguments.dropFirst()), environment: environment)
+        }
+        if arguments.first == "backup" {
+            return try BackupCommand.read(Array(arguments.dropFirst()), environment: environment)
+        }
+        if arguments.first == "restore" {
+            return try BackupCommand.readRestore(Array(arguments.dropFirst()))
         }
         if arguments == ["version"] { return .print(OptionsText.version) }
         if words.contains("--version") { return .print(OptionsText.version) }
@@ -133,9 +143,6 @@ private struct Arguments {
     private(set) var subcommand: Subcommand?
     private(set) var file: String?
 
-    /// Planned subcommands. They are listed so that they are refused by name, not as a bad address.
-    private static let later = ["backup", "restore"]
-
     init(_ arguments: [String]) throws(OptionsError) {
         var rest = arguments[...]
         var flagsEnded = false
@@ -178,9 +185,6 @@ private struct Arguments {
 
     private mutating func takePosition(_ word: String) throws(OptionsError) {
         if given.allSatisfy({ $0.option.way != .position }), subcommand == nil {
-            if Arguments.later.contains(word) {
-                throw OptionsError("\(word): not implemented in this version")
-            }
             if let known = Subcommand(rawValue: word), Arguments.subcommands.contains(known) {
                 subcommand = known
                 return

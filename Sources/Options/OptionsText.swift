@@ -94,8 +94,7 @@ public enum OptionsText {
 
             A value that cannot be used is answered with one line on stderr that names the option, the value
             and the range, and exit code 64. So is an option that this version does not implement: it is
-            refused, never ignored. So are the subcommands `backup` and `restore`; for
-            `check` see [durability.md](durability.md).
+            refused, never ignored. For `backup`, `restore` and `check` see [durability.md](durability.md).
 
             """
         for section in Option.Section.allCases {

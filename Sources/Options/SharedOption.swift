@@ -93,6 +93,14 @@ extension Configuration {
         return contradiction().map { "an option of the cluster conflicts with \($0)" }
     }
 
+    /// Applies a rule unless a flag or a variable sets its option. False: the rule is invalid.
+    public mutating func setDefault(_ rule: String) -> Bool {
+        guard let option = SharedOption.allCases.first(where: { rule.hasPrefix($0.rule("")) })
+        else { return false }
+        return sources[option.rawValue] != nil
+            || set(option, to: String(rule.dropFirst(option.rule("").count)))
+    }
+
     /// Returns false if the value is invalid for the option.
     public mutating func set(_ option: SharedOption, to value: String) -> Bool {
         guard let meaning = Option.table.first(where: { $0.name == option.rawValue })?.meaning

@@ -1,6 +1,7 @@
 /// What `needletail` does besides serving, each with its help.
 enum Subcommand: String, CaseIterable {
     case token, cert, check
+    case backup, restore
     case importDump = "import"
     case exportDump = "export"
     case migrate
@@ -10,6 +11,8 @@ enum Subcommand: String, CaseIterable {
         case .token: TokenCommand.usage
         case .cert: CertCommand.usage
         case .check: CheckCommand.usage
+        case .backup: BackupCommand.usage
+        case .restore: BackupCommand.restoreUsage
         case .importDump, .exportDump: "needletail \(rawValue) FILE [options]"
         case .migrate: "needletail migrate"
         }
@@ -21,6 +24,8 @@ enum Subcommand: String, CaseIterable {
         case .token: "Print a token for the admin, a user or a device."
         case .cert: "Make a TLS certificate for this machine."
         case .check: "Check a data directory, or repair a copy of it."
+        case .backup: "Copy all data of a running node or cluster into one file."
+        case .restore: "Make a new data directory from a backup."
         case .importDump: "Load an RDB file of Redis into a new data directory."
         case .exportDump: "Write a data directory as an RDB file."
         case .migrate: "Create or update the tables for accounts in PostgreSQL."
@@ -33,6 +38,8 @@ enum Subcommand: String, CaseIterable {
         case .token: TokenCommand.help
         case .cert: CertCommand.help
         case .check: CheckCommand.help
+        case .backup: BackupCommand.help
+        case .restore: BackupCommand.restoreHelp
         case .importDump: help("needletail import dump.rdb --dir data", "dir", "max-memory")
         case .exportDump: help("needletail export out.rdb --dir data", "dir", "dump-for")
         case .migrate:

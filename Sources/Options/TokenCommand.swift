@@ -42,6 +42,12 @@ enum TokenCommand {
     static func read(
         _ words: [String], environment: (String) -> String?
     ) throws(OptionsError) -> Invocation {
+        .token(try request(words, environment: environment))
+    }
+
+    static func request(
+        _ words: [String], environment: (String) -> String?
+    ) throws(OptionsError) -> TokenRequest {
         var request = TokenRequest()
         request.directory = given(environment("NEEDLETAIL_DIR")) ?? Configuration().dir
         if let secret = given(environment("JWT_SECRET")) {
@@ -82,7 +88,7 @@ enum TokenCommand {
         }
         if request.subject.isEmpty, request.isAdmin { request.subject = "admin" }
         guard !request.subject.isEmpty else { throw OptionsError("token: for whom? \(remedy)") }
-        return .token(request)
+        return request
     }
 
     private static func given(_ value: String?) -> String? { value?.isEmpty == false ? value : nil }

@@ -80,6 +80,30 @@ extension Paths {
                     answer: #"{"error":"CLUSTER_SECRET is another one here"}"#))
         ])
 
+    static let backup = PathDescription(
+        path: "/admin/backup", group: .operations,
+        operations: [
+            Operation(
+                method: "GET", name: "downloadBackup", title: "Download a backup",
+                text: """
+                    All tables, accounts and rules as one stream, which `needletail restore` takes. The reply \
+                    begins when a new snapshot is on the disk. `needletail backup` makes this request and \
+                    [checks what arrives](durability.md#backup).
+                    """,
+                access: .admin,
+                replies: [
+                    Reply(
+                        status: 200, text: "The backup.",
+                        schema: #"{"type":"string","format":"binary"}"#,
+                        type: "application/octet-stream"),
+                    .badRequest, .error(401, "No token, or one that has expired."),
+                    .error(403, "Not the admin, or the connection is neither TLS nor loopback."),
+                    .error(409, "Another backup is in progress."),
+                    .error(503, "The node is not ready, or the backup failed: the log says why."),
+                ],
+                sample: Sample("/admin/backup", answer: "ntl-bak…"))
+        ])
+
     static let snapshot = PathDescription(
         path: "/admin/snapshot", group: .operations,
         operations: [

@@ -8,7 +8,7 @@ public enum Paths {
         socket, table, tables, ownRecord, ownKeys, ownStream, ownStreams, usage, usageStats,
         login, signup, session, renewal, apiKeys, apiKey, users, oneUser, health, ready, metrics,
         stats, membership, connections, connection,
-        snapshot, join,
+        snapshot, backup, join,
         password, logout,
     ]
 }

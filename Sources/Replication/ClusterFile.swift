@@ -42,7 +42,7 @@ public struct ClusterFile: Equatable, Sendable {
     /// Members were removed by force, and this node may still lack records of the other survivors.
     var isRegrouping = false
     /// The cluster's options. Records of CONFIG SET override them.
-    var rules: [String] = []
+    public var rules: [String] = []
     /// Identifies the directory's lock file, and so shows a copy of the directory. Empty: not known.
     var lock = ""
     /// Why this directory must not start again, and the cure; empty if it may.

@@ -124,7 +124,7 @@ extension ClusterThread {
         case .synced(let sequence): strong.synced[sender] = sequence
         case .regroup(let membership, let stamp): regroup(as: membership, after: stamp)
         case .askEnd(let id): sendEnd(id, to: sender)
-        case .end(let id, let mark): queries[id]?.mark = mark
+        case .end(let id, let mark): queries[id]?.marks[sender] = mark
         case .askSubscribers(let id, let table, let key):
             exchange.sendAll(.countSubscribers(table: table, key: key, id: id, asker: sender))
         case .subscribers(let id, let count): queries[id]?.counts[sender] = Int(count)

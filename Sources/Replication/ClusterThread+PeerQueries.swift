@@ -6,6 +6,8 @@ public struct PeerQuery: Sendable {
     public enum Subject: Sendable {
         /// Waits until this node has the writes of the stamp's origin, up to the stamp.
         case writes(upTo: Stamp)
+        /// Waits until this node has all writes that the living members have made so far.
+        case allWrites
         /// Adds up the subscribers of a key in the shared space.
         case subscribers(table: [UInt8], key: [UInt8])
         /// Succeeds if every member has these versions on its disk.
@@ -25,8 +27,8 @@ public struct PeerQuery: Sendable {
     var repeatMs: Int64 = 0
     var counts: [Origin: Int] = [:]
     var connections: [Origin: ConnectionRows] = [:]
-    /// The end of the origin's chain of changes, as reported at some time after the write.
-    var mark: Mark?
+    /// The end of each origin's chain of changes, as reported at some time after the question.
+    var marks: [Origin: Mark] = [:]
 
     public init(subject: Subject, shard: Int, number: UInt64) {
         self.subject = subject
@@ -67,8 +69,17 @@ extension ClusterThread {
                 result = journal.next.agreedStamp >= stamp ? 0 : nil
             case .writes(let stamp):
                 question = .askEnd(id: id)
-                if query.mark == nil { silent = [stamp.origin] }
-                result = replica?.has(stamp, before: query.mark) == true ? 0 : nil
+                let mark = query.marks[stamp.origin]
+                if mark == nil { silent = [stamp.origin] }
+                result = replica?.has(stamp, before: mark) == true ? 0 : nil
+            case .allWrites:
+                question = .askEnd(id: id)
+                silent = living.filter { query.marks[$0] == nil }
+                let hasAll = living.allSatisfy { origin in
+                    let latest = Stamp(rawValue: ~0xFF | UInt64(origin))
+                    return replica?.has(latest, before: query.marks[origin]) == true
+                }
+                result = hasAll ? 0 : nil
             case .subscribers(let table, let key):
                 question = .askSubscribers(id: id, table: table, key: key)
                 silent = living.filter { query.counts[$0] == nil }

@@ -98,7 +98,7 @@ struct MemberPort {
 
 extension SocketAddress {
     /// A connected socket with time limits for sending and for answers; -1: nobody answers.
-    fileprivate func connect(timeoutMs: Int, answerMs: Int) -> Int32 {
+    func connect(timeoutMs: Int, answerMs: Int) -> Int32 {
         let fd = openStream()
         guard fd >= 0 else { return -1 }
         var time = timeval(tv_sec: timeoutMs / 1000, tv_usec: 0)

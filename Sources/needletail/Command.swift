@@ -22,6 +22,8 @@ enum Command {
             case .exportDump(let file, let configuration):
                 return Node.exportDump(file, configuration)
             case .check(let request): return DirectoryCheck.run(request)
+            case .backup(let request): return Node.backUp(request)
+            case .restore(let source, let directory): return Node.restore(source, into: directory)
             case .cert(let request):
                 return CertCommand.make(
                     request, p12Password: variable("TLS_P12_PASSWORD") ?? "")

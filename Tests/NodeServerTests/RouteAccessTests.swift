@@ -32,7 +32,7 @@ import Wire
         case .ownRecord: ("/v1/kv/hers", [])
         case .ownStream: ("/v1/subscribe/hers", [])
         case .logout, .password, .users, .apiKeys, .usage, .usageStats, .ownKeys, .ownStreams,
-            .snapshot, .tables, .connections:
+            .snapshot, .backup, .tables, .connections:
             (path, [])
         case .signup, .session: (path, ["GET", "POST"])
         case .login, .renewal, .join: (path, ["POST"])

@@ -314,8 +314,8 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
     }
 
     @Test(arguments: ["backup", "restore"])
-    func `a subcommand that is still to come is refused by name`(_ word: String) {
-        #expect(complaint([word, "x"]) == "needletail: \(word): not implemented in this version")
+    func `backup and restore need a source and a destination`(_ word: String) {
+        #expect(complaint([word, "x"])?.contains("use it so: needletail \(word) ") == true)
     }
 
     @Test func `migrate takes its database from the environment, and repeats no URL`() throws {

@@ -39,7 +39,11 @@ enum HTTPConversation: Conversation {
         switch line.deadlineMeaning {
         case .beat: shard.beat(line)
         case .idle where shard.owesListHead(line): shard.refuseListing(line)
-        case .idle, .send, .linger: shard.close(line)
+        case .idle:
+            // A backup's client waits for a snapshot, however long that takes.
+            if case .backup = line.stream { return rest(line, in: &shard) }
+            shard.close(line)
+        case .send, .linger: shard.close(line)
         case .head:
             shard.refuseRequest(line, .requestTimeout, "The request head took too long to arrive")
         case .body:

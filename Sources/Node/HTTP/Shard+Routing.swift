@@ -114,6 +114,7 @@ extension Shard {
         case .membership: replyMembership(line, request, shape)
         case .tables: routeTables(line, shape)
         case .connections, .connection: routeConnections(line, request, shape)
+        case .backup: routeBackup(line, request, shape)
         case .snapshot: takeSnapshot(line, shape)
         case .join: routeJoin(line, request, shape)
         }

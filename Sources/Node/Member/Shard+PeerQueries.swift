@@ -36,6 +36,15 @@ extension Shard {
         }
     }
 
+    /// Calls `step` once this node has every write that a living member has acknowledged, strong
+    /// ones too. `hasAll` is false if that cannot be confirmed.
+    mutating func afterAllWrites(_ step: @escaping (inout Shard, _ hasAll: Bool) -> Void) {
+        guard store.isInCluster else { return step(&self, true) }
+        askPeers(.allWrites) { shard, result in
+            if result == nil || !shard.afterAgreement(step) { step(&shard, false) }
+        }
+    }
+
     /// Writes the header `X-Needletail-Token`. The token is the newest stamp of any shard on this
     /// node, so it covers the write. For a strong write it is the strong log's stamp, with origin
     /// 0.

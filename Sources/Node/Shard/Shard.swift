@@ -288,6 +288,7 @@ import Wire
             readDatabaseAnswers()
             store.readDiskWork()
             answerSnapshotWaiters()
+            resumeBackups()
             answerSaves()
         }
     }

@@ -113,8 +113,9 @@ public enum DirectoryCheck {
         do throws(DiskFailure) {
             let disk = FileDisk(directory: source)
             let other = FileDisk(directory: fd)
-            // The node's id and its secrets.
-            for name in [DataDirectory.idName, SigningKey.file.name, KeyspaceSeed.file.name] {
+            // The node's id, its secrets, and the options that a restore has left.
+            let names = [DataDirectory.idName, SigningKey.file.name, KeyspaceSeed.file.name]
+            for name in names + [FileNames.options] {
                 guard try disk.list("").contains(name) else { continue }
                 try copy(name, disk, other)
             }

@@ -66,7 +66,7 @@ extension Node {
     /// The exit status if some records were left out, so that a script can notice it.
     private static var leftOutCode: Int32 { 3 }
 
-    private static func exitStatus(_ body: () throws(LoadFailure) -> Int32) -> Int32 {
+    static func exitStatus(_ body: () throws(LoadFailure) -> Int32) -> Int32 {
         do throws(LoadFailure) {
             return try body()
         } catch {

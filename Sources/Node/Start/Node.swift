@@ -64,6 +64,13 @@ public enum Node {
             return 1
         }
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
+        let disk = FileDisk(directory: directory.fd)
+        do throws(LoadFailure) {
+            try RestoredOptions.apply(disk, in: directory.path, to: &configuration)
+        } catch {
+            complain("\(error)")
+            return 1
+        }
         let address = try SocketAddress.resolve(
             host: configuration.listen.host, port: configuration.listen.port)
         let listener = try Listener.listen(on: address)
@@ -160,7 +167,6 @@ public enum Node {
             accounts.keys = try TokenKeys.start(source, log, accounts.shared.ends)
         }
         let rates = ServedRates(configuration.rate)
-        let disk = FileDisk(directory: directory.fd)
         let wakers = (0..<shardCount).map { unsafe state.pointee.wakers[$0] }
         var database: DatabaseThread?
         if let postgres {

@@ -155,6 +155,7 @@ internal import Wire
     /// Test only: this many bytes of filler, in chunks.
     case filler(UInt64)
     case listing(UnsafeMutablePointer<Listing>)
+    case backup
     /// Live updates: the number of the stream.
     case events(UInt32)
 }

@@ -177,4 +177,11 @@ extension Transport {
         line.flags.insert(.awaitsFrames)
         carriers.append(carrier)
     }
+
+    /// Whether the line's bytes travel in TLS.
+    func isSecure(_ line: Line) -> Bool {
+        guard let layer = unsafe line.layer else { return false }
+        guard case .stream(_, let carrier) = unsafe layer.pointee.kind else { return true }
+        return isSecure(self.line(carrier))
+    }
 }

@@ -255,6 +255,7 @@ extension Shard {
         releaseOutput(line)
         abandonPending(line)
         dropListing(line)
+        dropBackup(line)
         dropStream(line)
         closeSession(line)
         if line.flags.contains(.refused) {

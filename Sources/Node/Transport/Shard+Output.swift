@@ -244,6 +244,7 @@ extension Shard {
     mutating func produce(_ line: Line) {
         if let listing = unsafe listing(of: line) { return unsafe continueListing(line, listing) }
         if case .filler = line.stream { produceFiller(line) }
+        if case .backup = line.stream { continueBackup(line) }
     }
 
     mutating func dropSent(_ line: Line) {

@@ -40,6 +40,7 @@ public import Synchronization
         var failure: DiskFailure?
         var beganMs: UInt64
         var journalBytesAtStart: UInt64
+        var backup: LiveBackup?
     }
 
     @safe private struct State {
@@ -50,6 +51,9 @@ public import Synchronization
         var retryMs: UInt64 = 0
         /// Where the journal of each shard ends, once the shard has stopped.
         var journalEnds: [JournalEnd?]
+        /// The one backup in progress, and whether it waits for the next snapshot to begin.
+        var backup: LiveBackup?
+        var isBackupWaiting = false
     }
 
     /// The pause after a failed snapshot.
@@ -92,7 +96,9 @@ public import Synchronization
             unsafe state.run = Run(
                 starts: none, segments: Array(repeating: 0, count: epoch.shards), ends: none,
                 missing: epoch.shards, beganMs: nowMs,
-                journalBytesAtStart: signals.pointee.journalBytes.load(ordering: .relaxed))
+                journalBytesAtStart: signals.pointee.journalBytes.load(ordering: .relaxed),
+                backup: state.isBackupWaiting ? state.backup : nil)
+            state.isBackupWaiting = false
             unsafe signals.pointee.number.add(1, ordering: .relaxed)
             unsafe signals.pointee.stage.store(.beginning, ordering: .releasing)
             return true
@@ -102,6 +108,41 @@ public import Synchronization
     }
 
     private func wakeAll() { for waker in wakers { waker.wake() } }
+
+    // MARK: Backups
+
+    /// False: another backup is in progress.
+    func admit(_ backup: LiveBackup) -> Bool {
+        state.withLock { state in
+            if state.backup == nil { state.backup = backup }
+            return state.backup === backup
+        }
+    }
+
+    func isAdmitted(_ backup: LiveBackup) -> Bool { state.withLock { $0.backup === backup } }
+
+    func dismiss(_ backup: LiveBackup) {
+        state.withLock {
+            if $0.backup === backup { ($0.backup, $0.isBackupWaiting) = (nil, false) }
+        }
+    }
+
+    /// Starts a snapshot for a backup: now, or when the running one has ended.
+    func requestForBackup(_ backup: LiveBackup, at nowMs: UInt64) {
+        state.withLock { if $0.backup === backup { $0.isBackupWaiting = true } }
+        serveWaitingBackup(at: nowMs)
+    }
+
+    private func serveWaitingBackup(at nowMs: UInt64) {
+        let (backup, retryMs) = state.withLock {
+            ($0.isBackupWaiting ? $0.backup : nil, $0.retryMs)
+        }
+        guard let backup else { return }
+        if nowMs < retryMs { return backup.fail("a snapshot failed less than a minute ago") }
+        request(at: nowMs)
+    }
+
+    func onWorker(_ body: @escaping @Sendable () -> Void) { WorkerStep.submit(to: worker, body) }
 
     // MARK: What shards say
 
@@ -251,6 +292,7 @@ public import Synchronization
         let durationMs = nowMs &- run.beganMs
         if let failure {
             run.file?.abandon()
+            run.backup?.fail("\(failure)")
             log.error(
                 "snapshot failed", ("error", "\(failure)"),
                 ("hint", "the journal is kept, so nothing is lost; it is tried again in a minute"))
@@ -258,7 +300,9 @@ public import Synchronization
             log.info(
                 "snapshot", ("records", file.footer.records), ("bytes", file.bytes),
                 ("ms", durationMs))
+            run.backup?.open(disk, endingAt: run.ends)
         }
+        lateBytes.withLock { $0 = [:] }
         state.withLock { state in
             if failure == nil, let file = run.file {
                 state.metrics.taken += 1
@@ -272,10 +316,11 @@ public import Synchronization
                 state.retryMs = nowMs + Self.retryAfterMs
             }
             state.run = nil
+            // Under the lock, so that this cannot overwrite the stage of the next snapshot.
+            unsafe signals.pointee.stage.store(.idle, ordering: .releasing)
+            unsafe signals.pointee.ended.add(1, ordering: .releasing)
         }
-        lateBytes.withLock { $0 = [:] }
-        unsafe signals.pointee.stage.store(.idle, ordering: .releasing)
-        unsafe signals.pointee.ended.add(1, ordering: .releasing)
+        serveWaitingBackup(at: nowMs)
         wakeAll()
     }
 }

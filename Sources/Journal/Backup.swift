@@ -1,0 +1,223 @@
+public import Keyspace
+
+/// A backup: the files of a directory as one stream. `docs/internals/formats.md` describes it.
+///
+/// ```
+/// header  "ntl-bak\n", u32 version, u64 bytes of the whole backup, u32 CRC-32C of these
+/// block   u32 kind, u32 bytes of the payload, the payload, u32 CRC-32C of these
+/// ```
+///
+/// Each checksum begins with the one before it, so a block that is missing or misplaced is noticed.
+private enum Layout {
+    enum Kind: UInt32 { case name = 1, contents, end }
+
+    static let magic: StaticString = "ntl-bak\n"
+    static let version: UInt32 = 1
+    static let headerBytes = 24
+    static let headBytes = 8
+    static let checksumBytes = 4
+    /// Writer and reader hold one block at a time, so this bounds their memory.
+    static let payloadBytesMax = 256 << 10
+}
+
+/// Makes a backup, block by block. It keeps the files open, so a later snapshot may replace them.
+public final class BackupWriter {
+    private struct File {
+        enum Source { case disk(DiskFile), memory([UInt8]) }
+
+        let path: String
+        let source: Source
+        let bytes: Int
+    }
+
+    private let disk: any Disk
+    private var files: [File] = []
+    private var fileIndex = 0
+    /// How much of the current file is written; nil before its name.
+    private var fileOffset: Int?
+    /// The last checksum; nil before the header.
+    private var crc: UInt32?
+    public private(set) var isAtEnd = false
+
+    /// Opens the files that count. No snapshot may end during this call.
+    ///
+    /// If a node runs in the directory, `ends` says up to where its journals are taken. They must
+    /// be written up to there.
+    public init(
+        _ disk: any Disk, options: [UInt8], endingAt ends: [CommitPosition]? = nil
+    ) throws(JournalFailure) {
+        self.disk = disk
+        let recovery = try Recovery.open(disk, endingAt: ends)
+        guard let (manifest, segments) = recovery.closed(try recovery.examine(disk)) else {
+            throw .damage(Damage(FileNames.manifest, 0, "it is missing", remedy: "check the path"))
+        }
+        let snapshot = recovery.snapshot.map { [(FileNames.snapshot, $0.bytes)] } ?? []
+        for (path, bytes) in snapshot + segments {
+            let file = try asking { () throws(DiskFailure) in try disk.open(path, forWriting: false)
+            }
+            files.append(File(path: path, source: .disk(file), bytes: bytes))
+        }
+        for (path, bytes) in [(FileNames.options, options), (FileNames.manifest, manifest.bytes)] {
+            files.append(File(path: path, source: .memory(bytes), bytes: bytes.count))
+        }
+    }
+
+    deinit {
+        for file in files { if case .disk(let open) = file.source { disk.close(open) } }
+    }
+
+    /// The length of the whole backup.
+    public var bytes: Int {
+        let framing = Layout.headBytes + Layout.checksumBytes
+        return files.reduce(Layout.headerBytes + framing) { sum, file in
+            let blocks = 1 + (file.bytes + Layout.payloadBytesMax - 1) / Layout.payloadBytesMax
+            return sum + blocks * framing + file.path.utf8.count + file.bytes
+        }
+    }
+
+    /// The header, or the next block. Call it until `isAtEnd`.
+    public func next() throws(JournalFailure) -> [UInt8] {
+        guard crc != nil else {
+            var header = ByteMaker()
+            header.put(Layout.magic)
+            header.put(Layout.version)
+            header.put(UInt64(bytes))
+            return sealed(header.bytes)
+        }
+        if fileOffset == files[fileIndex].bytes { (fileIndex, fileOffset) = (fileIndex + 1, nil) }
+        guard fileIndex < files.count else {
+            isAtEnd = true
+            return block(.end, [])
+        }
+        let file = files[fileIndex]
+        guard let offset = fileOffset else {
+            fileOffset = 0
+            return block(.name, Array(file.path.utf8))
+        }
+        let count = min(file.bytes - offset, Layout.payloadBytesMax)
+        fileOffset = offset + count
+        switch file.source {
+        case .memory(let bytes): return block(.contents, Array(bytes[offset..<offset + count]))
+        case .disk(let open):
+            let bytes = try asking { () throws(DiskFailure) in
+                try disk.bytes(open, at: offset, count: count)
+            }
+            guard bytes.count == count else {
+                throw .damage(Damage(file.path, offset + bytes.count, "the file ends too early"))
+            }
+            return block(.contents, bytes)
+        }
+    }
+
+    private func block(_ kind: Layout.Kind, _ payload: [UInt8]) -> [UInt8] {
+        var head = ByteMaker()
+        head.put(kind.rawValue)
+        head.put(UInt32(payload.count))
+        return sealed(head.bytes + payload)
+    }
+
+    private func sealed(_ bytes: [UInt8]) -> [UInt8] {
+        let sum = checksum(crc ?? 0, of: bytes, bytes.count)
+        crc = sum
+        var seal = ByteMaker()
+        seal.put(sum)
+        return bytes + seal.bytes
+    }
+}
+
+/// Checks a backup and takes it apart. The caller passes `wantedBytes` bytes at a time.
+public struct BackupReader {
+    public enum Piece {
+        /// A file begins. Its path is one of `FileNames`, so it cannot leave a directory.
+        case file(String)
+        case contents(ArraySlice<UInt8>)
+    }
+
+    /// Why a backup is refused, and where.
+    public struct Fault: Error, CustomStringConvertible {
+        public let offset: Int
+        public let what: String
+
+        public var description: String { "at byte \(offset): \(what)" }
+    }
+
+    private enum Stage { case header, head, payload(Layout.Kind), end }
+
+    private var stage = Stage.header
+    private var crc: UInt32 = 0
+    private var hasFile = false
+    /// 0 once the end mark is read.
+    public private(set) var wantedBytes = Layout.headerBytes
+    public private(set) var offset = 0
+    /// The length that the header announces.
+    public private(set) var totalBytes = 0
+
+    public init() {}
+
+    /// Takes the next bytes. Fewer than `wantedBytes` mean that the input has ended.
+    public mutating func take(_ bytes: [UInt8]) throws(Fault) -> Piece? {
+        var taker = ByteTaker(bytes)
+        if case .header = stage, !taker.take(Layout.magic) {
+            throw Fault(offset: 0, what: "this is not a backup of Needletail")
+        }
+        guard bytes.count >= wantedBytes else {
+            throw Fault(offset: offset + bytes.count, what: "the backup is cut off")
+        }
+        defer { offset += bytes.count }
+        switch stage {
+        case .header:
+            let version = taker.take(UInt32.self) ?? 0
+            totalBytes = Int(clamping: taker.take(UInt64.self) ?? 0)
+            try checkSeal(bytes, blockAt: 0)
+            guard version <= Layout.version else {
+                throw Fault(offset: 8, what: "a newer version made this backup: use that version")
+            }
+            (stage, wantedBytes) = (.head, Layout.headBytes)
+            return nil
+        case .head:
+            guard let kind = taker.take(UInt32.self).flatMap(Layout.Kind.init),
+                let count = taker.take(UInt32.self), count <= Layout.payloadBytesMax
+            else { throw damage(at: offset) }
+            crc = checksum(crc, of: bytes, bytes.count)
+            (stage, wantedBytes) = (.payload(kind), Int(count) + Layout.checksumBytes)
+            return nil
+        case .payload(let kind): return try takePayload(kind, bytes)
+        case .end:
+            if bytes.isEmpty { return nil }
+            throw Fault(offset: offset, what: "bytes follow the end of the backup")
+        }
+    }
+
+    private mutating func takePayload(_ kind: Layout.Kind, _ bytes: [UInt8]) throws(Fault) -> Piece?
+    {
+        let start = offset - Layout.headBytes
+        try checkSeal(bytes, blockAt: start)
+        (stage, wantedBytes) = kind == .end ? (.end, 0) : (.head, Layout.headBytes)
+        let payload = bytes.dropLast(Layout.checksumBytes)
+        switch kind {
+        case .name:
+            let path = String(decoding: payload, as: UTF8.self)
+            guard FileNames.belongsInBackup(path) else {
+                throw Fault(offset: start, what: "the backup has a file that no node keeps")
+            }
+            hasFile = true
+            return .file(path)
+        case .contents:
+            guard hasFile else { throw damage(at: start) }
+            return .contents(payload)
+        case .end:
+            guard offset + bytes.count == totalBytes else { throw damage(at: start) }
+            return nil
+        }
+    }
+
+    private mutating func checkSeal(_ bytes: [UInt8], blockAt start: Int) throws(Fault) {
+        crc = checksum(crc, of: bytes, bytes.count - Layout.checksumBytes)
+        var seal = ByteTaker(bytes.suffix(Layout.checksumBytes))
+        guard seal.take(UInt32.self) == crc else { throw damage(at: start) }
+    }
+
+    private func damage(at start: Int) -> Fault {
+        Fault(offset: start, what: "the block that begins here is damaged")
+    }
+}

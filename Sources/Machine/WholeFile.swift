@@ -1,0 +1,59 @@
+import Glibc
+
+/// A private file that gets its name only when it is complete and on the disk. `-` is stdout. It,
+/// a device and a pipe are written directly.
+public final class WholeFile {
+    private let path: String
+    private let fd: Int32
+    /// The name until `finish`.
+    private var temporary: String?
+
+    public init(_ path: String) throws(SystemError) {
+        self.path = path == "-" ? "stdout" : path
+        var status = stat()
+        if path == "-" {
+            fd = dup(1)
+        } else if unsafe stat(path, &status) == 0,
+            status.st_mode & S_IFMT != S_IFREG
+                || path.hasPrefix("/dev/") && !path.hasPrefix("/dev/shm/")
+        {
+            fd = unsafe open(path, O_WRONLY | O_CLOEXEC)
+        } else {
+            let name = "\(path).\(getpid()).partial"
+            unsafe unlink(name)
+            fd = unsafe open(name, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
+            temporary = name
+        }
+        guard fd >= 0 else { throw SystemError("create \(path)", errno) }
+    }
+
+    deinit {
+        close(fd)
+        if let temporary { unsafe unlink(temporary) }
+    }
+
+    public func write(_ bytes: [UInt8]) throws(SystemError) {
+        var rest = bytes[...]
+        while !rest.isEmpty {
+            let count = unsafe rest.withUnsafeBytes {
+                unsafe Glibc.write(fd, $0.baseAddress, $0.count)
+            }
+            guard count > 0 else { throw SystemError("write \(path)", errno) }
+            rest = rest.dropFirst(count)
+        }
+    }
+
+    public func finish() throws(SystemError) {
+        // A pipe cannot be synced.
+        guard fsync(fd) == 0 || errno == EINVAL else { throw SystemError("sync \(path)", errno) }
+        guard let name = temporary else { return }
+        guard unsafe rename(name, path) == 0 else { throw SystemError("rename \(name)", errno) }
+        temporary = nil
+        let folder = path.lastIndex(of: "/").map { String(path[...$0]) } ?? "."
+        let directory = unsafe open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC)
+        defer { close(directory) }
+        guard directory >= 0, fsync(directory) == 0 else {
+            throw SystemError("sync \(folder)", errno)
+        }
+    }
+}

@@ -1,0 +1,192 @@
+import Accounts
+import Glibc
+import Journal
+import Machine
+public import Options
+import Replication
+import Storage
+
+/// `needletail backup` and `needletail restore`. The results are the process's exit status.
+extension Node {
+    public static func backUp(_ request: BackupRequest) -> Int32 {
+        signal(SIGPIPE, SIG_IGN)
+        return exitStatus { () throws(LoadFailure) in
+            if request.destination == "-", isatty(1) == 1 {
+                throw LoadFailure("backup: stdout is a terminal; give a file or a pipe")
+            }
+            switch request.source {
+            case .directory(let path): try backUp(directory: path, to: request.destination)
+            case .node(let address, let isSecure):
+                let node = NodeClient(address, isSecure: isSecure)
+                let token = try adminToken(request, node)
+                let reply = try system { () throws(NodeClient.Failure) in
+                    try node.ask("GET", "/admin/backup", token: token)
+                }
+                try save(to: request.destination) { count throws(LoadFailure) in
+                    try system { () throws(NodeClient.Failure) in try reply.read(count) }
+                }
+            }
+            return 0
+        }
+    }
+
+    public static func restore(_ source: String, into path: String) -> Int32 {
+        exitStatus { () throws(LoadFailure) in
+            let fd = source == "-" ? 0 : unsafe Glibc.open(source, O_RDONLY | O_CLOEXEC)
+            guard fd >= 0 else { throw LoadFailure("\(SystemError("open \(source)", errno))") }
+            try RestoreTarget.requireEmpty(path)
+            let directory = try lock(path)
+            let target = try RestoreTarget(FileDisk(directory: directory.fd), in: path)
+            defer { target.discard() }
+            let input = { (count: Int) throws(LoadFailure) in try read(count, from: fd, source) }
+            try follow(source == "-" ? "stdin" : source, input, expectsEnd: true) {
+                _, piece throws(LoadFailure) in
+                if let piece { try target.add(piece) }
+            }
+            try target.finish()
+            print("restored: start a node with --dir \(directory.path)")
+            return 0
+        }
+    }
+
+    // MARK: Sources
+
+    private static func adminToken(
+        _ request: BackupRequest, _ node: NodeClient
+    ) throws(LoadFailure) -> String {
+        if let password = request.password {
+            return try system { () throws(NodeClient.Failure) in try node.logInAsAdmin(password) }
+        }
+        do throws(SystemError) {
+            let token = try TokenPrinter.sign(request.token) { () throws(SystemError) in
+                try ClusterFile.read(request.token.directory)?.signingKey
+            }
+            return String(decoding: token, as: UTF8.self)
+        } catch {
+            throw LoadFailure("backup: \(error), or its ADMIN_PASSWORD")
+        }
+    }
+
+    private static func backUp(directory path: String, to destination: String) throws(LoadFailure) {
+        guard unsafe access("\(path)/\(FileNames.manifest)", F_OK) == 0 else {
+            let hint = "give the directory of a stopped node, or a URL with http:// or https://"
+            throw LoadFailure(
+                "\(SystemError("open \(path)/\(FileNames.manifest)", errno, hint: hint))")
+        }
+        let directory = try lock(path, whenTaken: "a node runs there: give its URL, and --dir")
+        let disk = FileDisk(directory: directory.fd)
+        let saved = try system { () throws(SystemError) in try ClusterFile.read(path)?.rules }
+        let rules = try RestoredOptions.read(disk, in: path)
+        let writer: BackupWriter
+        do throws(JournalFailure) {
+            writer = try BackupWriter(disk, options: RestoredOptions.contents(saved ?? rules))
+        } catch {
+            throw LoadFailure(error, in: path)
+        }
+        let report = try system { () throws(DiskFailure) in try Salvage(disk).report }
+        if let damage = report.damage.first { throw LoadFailure(.damage(damage), in: path) }
+        var block: ArraySlice<UInt8> = []
+        try save(to: destination) { count throws(LoadFailure) in
+            if block.isEmpty {
+                block = try system { () throws(JournalFailure) in try writer.next() }[...]
+            }
+            defer { block = block.dropFirst(count) }
+            return Array(block.prefix(count))
+        }
+        if saved == nil {
+            complain(
+                "this backup lacks the flags of the node, such as --table-read: give them again after a restore"
+            )
+        }
+        // The lock is held up to here.
+        _ = consume directory
+    }
+
+    /// Locks a directory, and gives it no id.
+    private static func lock(_ path: String, whenTaken: String = "a node runs there")
+        throws(LoadFailure) -> DataDirectory
+    {
+        do throws(SystemError) {
+            return try DataDirectory.open(path, nodeID: "")
+        } catch {
+            throw LoadFailure(error.code == EWOULDBLOCK ? "\(path): \(whenTaken)" : "\(error)")
+        }
+    }
+
+    private static func read(_ count: Int, from fd: Int32, _ name: String) throws(LoadFailure)
+        -> [UInt8]
+    {
+        var bytes = [UInt8](repeating: 0, count: count)
+        var filled = 0
+        while filled < count {
+            let got = unsafe bytes[filled...].withUnsafeMutableBytes {
+                unsafe Glibc.read(fd, $0.baseAddress, $0.count)
+            }
+            guard got >= 0 else { throw LoadFailure("\(SystemError("read \(name)", errno))") }
+            if got == 0 { break }
+            filled += got
+        }
+        bytes.removeLast(count - filled)
+        return bytes
+    }
+
+    // MARK: Copying
+
+    /// Returns as many bytes as it is asked for, or fewer at the end of its input.
+    private typealias Input = (Int) throws(LoadFailure) -> [UInt8]
+
+    /// Reads and checks a backup, and shows the progress on a terminal.
+    private static func follow(
+        _ name: String, _ input: Input, expectsEnd: Bool = false,
+        _ body: ([UInt8], BackupReader.Piece?) throws(LoadFailure) -> Void
+    ) throws(LoadFailure) {
+        var reader = BackupReader()
+        var bar = ProgressBar()
+        defer { bar.end() }
+        func take(_ bytes: [UInt8]) throws(LoadFailure) -> BackupReader.Piece? {
+            do throws(BackupReader.Fault) { return try reader.take(bytes) } catch {
+                throw LoadFailure("\(name) \(error)")
+            }
+        }
+        while reader.wantedBytes > 0 {
+            let bytes = try input(reader.wantedBytes)
+            try body(bytes, try take(bytes))
+            bar.show(reader.offset, of: reader.totalBytes)
+        }
+        if expectsEnd { _ = try take(try input(1)) }
+    }
+
+    private static func save(to destination: String, _ input: Input) throws(LoadFailure) {
+        let output = try system { () throws(SystemError) in try WholeFile(destination) }
+        try follow("the backup", input) { bytes, _ throws(LoadFailure) in
+            try system { () throws(SystemError) in try output.write(bytes) }
+        }
+        try system { () throws(SystemError) in try output.finish() }
+    }
+
+    private static func system<Answer, Failure: Error>(
+        _ call: () throws(Failure) -> Answer
+    ) throws(LoadFailure) -> Answer {
+        do throws(Failure) { return try call() } catch { throw LoadFailure("\(error)") }
+    }
+}
+
+/// One line on stderr, if that is a terminal.
+private struct ProgressBar {
+    private static let width = 25
+    private let isShown = isatty(2) == 1
+    private var percent: Int?
+
+    mutating func show(_ bytes: Int, of total: Int) {
+        let now = min(100, 100 * bytes / max(total, 1))
+        guard isShown, now != percent else { return }
+        percent = now
+        let bar = String((0..<Self.width).map { $0 < now * Self.width / 100 ? "#" : " " })
+        let size = total < 10 << 20 ? "\((total + 1023) >> 10) KiB" : "\(total >> 20) MiB"
+        put("\r[\(bar)] \(now)% of \(size)")
+    }
+
+    func end() { if percent != nil { put("\n") } }
+
+    private func put(_ text: String) { _ = unsafe write(2, text, text.utf8.count) }
+}

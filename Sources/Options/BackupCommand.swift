@@ -1,0 +1,113 @@
+/// `needletail backup URL|DIR DEST`.
+public struct BackupRequest: Sendable, Equatable {
+    public enum Source: Sendable, Equatable {
+        case node(Address, isSecure: Bool)
+        case directory(String)
+    }
+
+    public var source: Source
+    /// `-` is stdout.
+    public var destination: String
+    /// Logs in as the admin. Without it, `token` is signed.
+    public var password: Secret?
+    public var token: TokenRequest
+}
+
+/// Parses the arguments of `backup` and `restore`.
+enum BackupCommand {
+    static let usage = "needletail backup URL|DIR DEST [--dir PATH]"
+    static let restoreUsage = "needletail restore SRC DIR"
+
+    static let help = """
+        Usage: \(usage)
+
+        Writes all tables, accounts and rules to the file DEST, or to stdout if DEST is -. URL is a running
+        node, on loopback or with https://. DIR is the directory of a stopped node.
+        Exits 0 when the backup is complete and checked, 1 when it is not, 64 when asked wrongly.
+
+          needletail backup http://127.0.0.1:6660 monday.backup
+
+        It logs in with ADMIN_PASSWORD. Without that, or with --dir, it signs a token with JWT_SECRET or with
+        the key in the node's directory. SSL_CERT_FILE names your own certificate authority.
+
+          --dir PATH                        The node's directory. Default: ./data.
+
+        """
+
+    static let restoreHelp = """
+        Usage: \(restoreUsage)
+
+        Checks the backup SRC, or stdin if SRC is -, and makes a node's directory of it. DIR must be new or
+        empty. The node that starts there is a single node with a new id, which others can join.
+        Exits 0 when DIR is ready, 1 when it is not, 64 when asked wrongly.
+
+          needletail restore monday.backup restored
+
+        """
+
+    static func read(
+        _ words: [String], environment: (String) -> String?
+    ) throws(OptionsError) -> Invocation {
+        var (places, flags): ([String], [String]) = ([], [])
+        var rest = words[...]
+        while let word = rest.popFirst() {
+            if word == "--dir" {
+                flags = [word, rest.popFirst() ?? ""]
+            } else if word.hasPrefix("--dir=") {
+                flags = [word]
+            } else {
+                places.append(word)
+            }
+        }
+        let (source, destination) = try pair(places, "backup", usage)
+        guard flags.last != "", flags != ["--dir="] else {
+            throw OptionsError("backup: --dir needs a value; use it so: \(usage)")
+        }
+        let token = try TokenCommand.request(
+            ["--admin", "--for", "5m"] + flags, environment: environment)
+        let password = environment("ADMIN_PASSWORD").flatMap { $0.isEmpty ? nil : Secret($0) }
+        return .backup(
+            BackupRequest(
+                source: try node(source) ?? .directory(source), destination: destination,
+                password: flags.isEmpty ? password : nil, token: token))
+    }
+
+    static func readRestore(_ words: [String]) throws(OptionsError) -> Invocation {
+        let (source, directory) = try pair(words, "restore", restoreUsage)
+        guard !directory.hasPrefix("http://"), !directory.hasPrefix("https://") else {
+            throw OptionsError(
+                "restore: a running node cannot take a backup; restore into a new directory, "
+                    + "start a node there, and let the others join it")
+        }
+        return .restore(source, directory: directory)
+    }
+
+    private static func pair(
+        _ words: [String], _ command: String, _ usage: String
+    ) throws(OptionsError) -> (String, String) {
+        if let flag = words.first(where: { $0.hasPrefix("-") && $0 != "-" }) {
+            let name = ValueText.quoted(String(flag.prefix { $0 != "=" }))
+            throw OptionsError("\(command): \(name): no such flag; use it so: \(usage)")
+        }
+        guard words.count == 2, !words.contains("") else {
+            throw OptionsError("\(command): from where, and to where? use it so: \(usage)")
+        }
+        return (words[0], words[1])
+    }
+
+    /// nil: the word is no URL.
+    private static func node(_ word: String) throws(OptionsError) -> BackupRequest.Source? {
+        guard let scheme = ["http://", "https://"].first(where: word.hasPrefix) else { return nil }
+        let isSecure = scheme == "https://"
+        let place = String(word.dropFirst(scheme.count).dropLast(word.last == "/" ? 1 : 0))
+        // The URL is not repeated in the error, because it may hold a password.
+        guard !place.contains("@"),
+            let address = Address(place + (isSecure ? ":443" : ":80")) ?? Address(place)
+        else {
+            throw OptionsError(
+                "backup: the URL takes a host and a port only, as in http://127.0.0.1:6660; "
+                    + "set a password in ADMIN_PASSWORD")
+        }
+        return .node(address, isSecure: isSecure)
+    }
+}

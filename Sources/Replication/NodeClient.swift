@@ -1,0 +1,146 @@
+import Engine
+import Glibc
+import Machine
+public import Options
+
+/// Asks a running node over HTTP or HTTPS, as its admin. The calls block.
+public struct NodeClient {
+    public struct Failure: Error, CustomStringConvertible {
+        public let description: String
+    }
+
+    /// A backup's first byte comes only after a snapshot, which can take minutes.
+    private static let silenceMsMax = 30 * 60_000
+    private static let textBytesMax = 16 << 10
+
+    private let address: Address
+    private let isSecure: Bool
+
+    public init(_ address: Address, isSecure: Bool) {
+        self.address = address
+        self.isSecure = isSecure
+    }
+
+    /// Returns a token.
+    public func logInAsAdmin(_ password: Secret) throws(Failure) -> String {
+        let escaped = password.exposed.unicodeScalars.map { scalar in
+            guard scalar.value < 0x20 || scalar == "\"" || scalar == "\\" else {
+                return "\(scalar)"
+            }
+            return "\\u" + String(0x10000 + scalar.value, radix: 16).dropFirst()
+        }
+        let reply = try ask("POST", "/auth/admin", body: "{\"secret\":\"\(escaped.joined())\"}")
+        let words = try reply.text().split(separator: "\"")
+        guard let key = words.firstIndex(of: "token"), key + 2 < words.count else {
+            throw Failure(description: "\(address) answered a login without a token")
+        }
+        return String(words[key + 2])
+    }
+
+    /// Returns the body of a reply with status 200, and throws for any other.
+    public func ask(
+        _ method: String, _ path: String, token: String? = nil, body: String = ""
+    ) throws(Failure) -> Body {
+        let reply = try connect()
+        // A reply to HTTP/1.0 is never chunked, and ends with the connection.
+        var request = "\(method) \(path) HTTP/1.0\r\nHost: \(address)\r\n"
+        if let token { request += "Authorization: Bearer \(token)\r\n" }
+        if !body.isEmpty {
+            request += "Content-Type: application/json\r\nContent-Length: \(body.utf8.count)\r\n"
+        }
+        try reply.send(Array((request + "\r\n" + body).utf8))
+        var head: [UInt8] = []
+        while !head.suffix(4).elementsEqual("\r\n\r\n".utf8) {
+            guard head.count < Self.textBytesMax, let byte = try reply.read(1).first else {
+                throw Failure(description: "\(address) sent no HTTP reply")
+            }
+            head.append(byte)
+        }
+        let status = String(decoding: head.dropFirst("HTTP/1.1 ".count).prefix(3), as: UTF8.self)
+        guard status == "200" else {
+            let text = ((try? reply.text()) ?? "").prefix(300).prefix { !$0.isNewline }
+            throw Failure(
+                description: "\(address) answered \(method) \(path) with \(status) \(text)")
+        }
+        return reply
+    }
+
+    private func connect() throws(Failure) -> Body {
+        let socket: SocketAddress
+        do throws(SystemError) {
+            socket = try SocketAddress.resolve(host: address.host, port: address.port)
+        } catch {
+            throw Failure(description: "\(error)")
+        }
+        guard isSecure || socket.isLoopback else {
+            throw Failure(
+                description: "\(address) is not on loopback: the admin's credential needs https://")
+        }
+        let fd = socket.connect(timeoutMs: 10_000, answerMs: Self.silenceMsMax)
+        guard fd >= 0 else { throw Failure(description: "nobody answers at \(address)") }
+        let body = Body(fd, address)
+        guard isSecure else { return body }
+        body.tls = EngineTLS(fd, host: address.host, peer: "node")
+        guard body.tls != nil else { throw Failure(description: "OpenSSL cannot begin") }
+        return body
+    }
+
+    /// A connection, from which the rest of a reply is read.
+    public final class Body {
+        private let fd: Int32
+        private let address: Address
+        fileprivate var tls: EngineTLS?
+
+        fileprivate init(_ fd: Int32, _ address: Address) {
+            self.fd = fd
+            self.address = address
+        }
+
+        deinit { close(fd) }
+
+        /// Returns `count` bytes, or fewer if the connection ends.
+        public func read(_ count: Int) throws(Failure) -> [UInt8] {
+            var bytes = [UInt8](repeating: 0, count: count)
+            var filled = 0
+            while filled < count {
+                let outcome = unsafe bytes[filled...].withUnsafeMutableBytes { room in
+                    let start = unsafe room.baseAddress.unsafelyUnwrapped
+                    return unsafe tls?.read(into: start, room.count)
+                        ?? Self.outcome(recv(fd, start, room.count, 0))
+                }
+                if case .waits = outcome { throw Failure(description: "\(address) is silent") }
+                guard case .moved(let got) = outcome else { break }
+                filled += got
+            }
+            bytes.removeLast(count - filled)
+            return bytes
+        }
+
+        public func text() throws(Failure) -> String {
+            String(decoding: try read(NodeClient.textBytesMax), as: UTF8.self)
+        }
+
+        fileprivate func send(_ bytes: [UInt8]) throws(Failure) {
+            var rest = bytes[...]
+            while !rest.isEmpty {
+                let outcome = unsafe rest.withUnsafeBytes { bytes in
+                    let start = unsafe bytes.baseAddress.unsafelyUnwrapped
+                    return unsafe tls?.write(start, bytes.count)
+                        ?? Self.outcome(Glibc.send(fd, start, bytes.count, Int32(MSG_NOSIGNAL)))
+                }
+                switch outcome {
+                case .moved(let count): rest = rest.dropFirst(count)
+                case .waits: throw Failure(description: "\(address) is silent")
+                case .closed(let why): throw Failure(description: "\(address): \(why)")
+                }
+            }
+        }
+
+        private static func outcome(_ result: Int) -> EngineTLS.Outcome {
+            if result > 0 { return .moved(result) }
+            if result < 0, errno == EINTR { return .moved(0) }
+            return result < 0 && errno == EAGAIN
+                ? .waits(toRead: true) : .closed(why: "the node closed the connection")
+        }
+    }
+}
