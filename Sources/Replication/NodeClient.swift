@@ -3,20 +3,20 @@ import Glibc
 import Machine
 public import Options
 
-/// Asks a running node over HTTP or HTTPS, as its admin. The calls block.
+/// Asks a running node over HTTP or HTTPS. The calls block.
 public struct NodeClient {
     public struct Failure: Error, CustomStringConvertible {
         public let description: String
     }
 
-    /// A backup's first byte comes only after a snapshot, which can take minutes.
-    private static let silenceMsMax = 30 * 60_000
     private static let textBytesMax = 16 << 10
 
     private let address: Address
     private let isSecure: Bool
+    private let silenceMsMax: Int
 
-    public init(_ address: Address, isSecure: Bool) {
+    public init(_ address: Address, isSecure: Bool, silenceMsMax: Int) {
+        self.silenceMsMax = silenceMsMax
         self.address = address
         self.isSecure = isSecure
     }
@@ -41,7 +41,20 @@ public struct NodeClient {
     public func ask(
         _ method: String, _ path: String, token: String? = nil, body: String = ""
     ) throws(Failure) -> Body {
-        let reply = try connect()
+        let (status, reply) = try request(method, path, token: token, body: body)
+        guard status == 200 else {
+            let text = ((try? reply.text()) ?? "").prefix(300).prefix { !$0.isNewline }
+            throw Failure(
+                description: "\(address) answered \(method) \(path) with \(status) \(text)")
+        }
+        return reply
+    }
+
+    /// A token or a body is sent only over TLS or on loopback.
+    public func request(
+        _ method: String, _ path: String, token: String? = nil, body: String = ""
+    ) throws(Failure) -> (status: Int, body: Body) {
+        let reply = try connect(hasSecret: token != nil || !body.isEmpty)
         // A reply to HTTP/1.0 is never chunked, and ends with the connection.
         var request = "\(method) \(path) HTTP/1.0\r\nHost: \(address)\r\n"
         if let token { request += "Authorization: Bearer \(token)\r\n" }
@@ -57,26 +70,21 @@ public struct NodeClient {
             head.append(byte)
         }
         let status = String(decoding: head.dropFirst("HTTP/1.1 ".count).prefix(3), as: UTF8.self)
-        guard status == "200" else {
-            let text = ((try? reply.text()) ?? "").prefix(300).prefix { !$0.isNewline }
-            throw Failure(
-                description: "\(address) answered \(method) \(path) with \(status) \(text)")
-        }
-        return reply
+        return (Int(status) ?? 0, reply)
     }
 
-    private func connect() throws(Failure) -> Body {
+    private func connect(hasSecret: Bool) throws(Failure) -> Body {
         let socket: SocketAddress
         do throws(SystemError) {
             socket = try SocketAddress.resolve(host: address.host, port: address.port)
         } catch {
             throw Failure(description: "\(error)")
         }
-        guard isSecure || socket.isLoopback else {
+        guard isSecure || socket.isLoopback || !hasSecret else {
             throw Failure(
                 description: "\(address) is not on loopback: the admin's credential needs https://")
         }
-        let fd = socket.connect(timeoutMs: 10_000, answerMs: Self.silenceMsMax)
+        let fd = socket.connect(timeoutMs: min(10_000, silenceMsMax), answerMs: silenceMsMax)
         guard fd >= 0 else { throw Failure(description: "nobody answers at \(address)") }
         let body = Body(fd, address)
         guard isSecure else { return body }

@@ -8,6 +8,9 @@ import Storage
 
 /// `needletail backup` and `needletail restore`. The results are the process's exit status.
 extension Node {
+    /// A backup's first byte comes only after a snapshot, which can take minutes.
+    private static var snapshotMsMax: Int { 30 * 60_000 }
+
     public static func backUp(_ request: BackupRequest) -> Int32 {
         signal(SIGPIPE, SIG_IGN)
         return exitStatus { () throws(LoadFailure) in
@@ -17,7 +20,7 @@ extension Node {
             switch request.source {
             case .directory(let path): try backUp(directory: path, to: request.destination)
             case .node(let address, let isSecure):
-                let node = NodeClient(address, isSecure: isSecure)
+                let node = NodeClient(address, isSecure: isSecure, silenceMsMax: snapshotMsMax)
                 let token = try adminToken(request, node)
                 let reply = try system { () throws(NodeClient.Failure) in
                     try node.ask("GET", "/admin/backup", token: token)
