@@ -51,8 +51,11 @@ public final class BackupWriter {
         guard let (manifest, segments) = recovery.closed(try recovery.examine(disk)) else {
             throw .damage(Damage(FileNames.manifest, 0, "it is missing", remedy: "check the path"))
         }
-        let snapshot = recovery.snapshot.map { [(FileNames.snapshot, $0.bytes)] } ?? []
-        for (path, bytes) in snapshot + segments {
+        var kept = segments
+        if let snapshot = recovery.snapshot {
+            kept.insert((FileNames.snapshot, snapshot.bytes), at: 0)
+        }
+        for (path, bytes) in kept {
             let file = try asking { () throws(DiskFailure) in try disk.open(path, forWriting: false)
             }
             files.append(File(path: path, source: .disk(file), bytes: bytes))

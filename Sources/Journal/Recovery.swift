@@ -1,3 +1,5 @@
+public import Keyspace
+
 /// The contents of a data directory, and the steps that recover a node from it.
 ///
 /// ```swift

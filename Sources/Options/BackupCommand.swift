@@ -21,14 +21,14 @@ enum BackupCommand {
     static let help = """
         Usage: \(usage)
 
-        Writes all tables, accounts and rules to the file DEST, or to stdout if DEST is -. URL is a running
-        node, on loopback or with https://. DIR is the directory of a stopped node.
+        Writes all tables, accounts and rules to the file DEST, or to stdout if DEST is -.
+        URL is a running node, on loopback or with https://. DIR is the directory of a stopped node.
         Exits 0 when the backup is complete and checked, 1 when it is not, 64 when asked wrongly.
 
           needletail backup http://127.0.0.1:6660 monday.backup
 
-        It logs in with ADMIN_PASSWORD. Without that, or with --dir, it signs a token with JWT_SECRET or with
-        the key in the node's directory. SSL_CERT_FILE names your own certificate authority.
+        It logs in with ADMIN_PASSWORD. Without that, or with --dir, it signs a token with JWT_SECRET or
+        with the key in the node's directory. SSL_CERT_FILE names your own certificate authority.
 
           --dir PATH                        The node's directory. Default: ./data.
 
@@ -37,8 +37,8 @@ enum BackupCommand {
     static let restoreHelp = """
         Usage: \(restoreUsage)
 
-        Checks the backup SRC, or stdin if SRC is -, and makes a node's directory of it. DIR must be new or
-        empty. The node that starts there is a single node with a new id, which others can join.
+        Checks the backup SRC, or stdin if SRC is -, and makes a node's directory of it. DIR must be new
+        or empty. The node that starts there is a single node with a new id, which others can join.
         Exits 0 when DIR is ready, 1 when it is not, 64 when asked wrongly.
 
           needletail restore monday.backup restored

@@ -101,7 +101,22 @@ extension Paths {
                     .error(409, "Another backup is in progress."),
                     .error(503, "The node is not ready, or the backup failed: the log says why."),
                 ],
-                sample: Sample("/admin/backup", answer: "ntl-bak…"))
+                sample: Sample(
+                    "/admin/backup", answer: "ntl-bak…",
+                    curl:
+                        #"curl -f -o monday.backup -H "Authorization: Bearer $ADMIN" 127.0.0.1:6660/admin/backup"#,
+                    javascript: """
+                        import { writeFile } from 'node:fs/promises'
+                        const reply = await fetch('http://127.0.0.1:6660/admin/backup', { headers: { Authorization: `Bearer ${admin}` } })
+                        if (!reply.ok) throw new Error(await reply.text())
+                        await writeFile('monday.backup', reply.body, { mode: 0o600 })
+                        """,
+                    python: """
+                        import shutil, urllib.request
+                        request = urllib.request.Request("http://127.0.0.1:6660/admin/backup", headers={"Authorization": "Bearer " + admin})
+                        with urllib.request.urlopen(request) as reply, open("monday.backup", "wb") as file:
+                            shutil.copyfileobj(reply, file)
+                        """))
         ])
 
     static let snapshot = PathDescription(

@@ -101,8 +101,6 @@ extension Node {
                 "this backup lacks the flags of the node, such as --table-read: give them again after a restore"
             )
         }
-        // The lock is held up to here.
-        _ = consume directory
     }
 
     /// Locks a directory, and gives it no id.
