@@ -100,6 +100,9 @@ static const unsigned char upgrade_md[] = {
 static const unsigned char troubleshooting_md[] = {
 #embed "../../docs/guides/troubleshooting.md"
 };
+static const unsigned char alerts_md[] = {
+#embed "../../docs/guides/alerts.md"
+};
 static const unsigned char capacity_md[] = {
 #embed "../../docs/guides/capacity.md"
 };
@@ -220,6 +223,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/upgrade.md", MARKDOWN, upgrade_md),
     FILE("/assets/docs/moving-over.md", MARKDOWN, moving_over_md),
     FILE("/assets/docs/troubleshooting.md", MARKDOWN, troubleshooting_md),
+    FILE("/assets/docs/alerts.md", MARKDOWN, alerts_md),
     FILE("/assets/docs/capacity.md", MARKDOWN, capacity_md),
     FILE("/assets/docs/operations.md", MARKDOWN, operations_md),
     FILE("/assets/docs/durability.md", MARKDOWN, durability_md),

@@ -216,10 +216,12 @@ def subscribers_of_all_nodes_add_up(nodes, spare):
 
 
 @BRIEF.append
-def the_alert_rules_name_metrics_that_exist(nodes, spare):
+def the_alert_rules_and_the_dashboard_name_metrics_that_exist(nodes, spare):
     metrics = nodes[0].expect(200, "GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
-    with open(os.path.join(TOP, "deploy/cluster-alerts.yaml")) as file:
-        same(set(re.findall(r"needletail_\w+", file.read())) - set(metrics.split()), set())
+    samples = set(re.findall(r"^needletail_\w+", metrics, re.M))
+    for name in ["alerts.yaml", "grafana.json"]:
+        with open(os.path.join(TOP, "deploy", name)) as file:
+            same(set(re.findall(r"needletail_\w+", file.read())) - samples, set())
 
 
 @BRIEF.append

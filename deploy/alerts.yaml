@@ -1,0 +1,116 @@
+# Prometheus rules. Name this file under `rule_files`, and scrape /metrics of every node as the job `needletail`.
+# docs/guides/alerts.md says what to do for each.
+groups:
+  - name: needletail-node
+    rules:
+      - alert: NeedletailDown
+        expr: up{job="needletail"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer. Start it, and read the end of its log."
+      - alert: NeedletailRestarts
+        expr: changes(needletail_start_time_seconds[30m]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} starts again and again. Read its log."
+      - alert: NeedletailDiskTrouble
+        expr: max without (shard) (needletail_log_trouble) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write to its disk, so it takes no writes. /ready says why."
+      - alert: NeedletailSnapshotsFail
+        expr: increase(needletail_snapshots_failed_total[30m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A snapshot of {{ $labels.instance }} failed, so its journal grows. Free disk space."
+      - alert: NeedletailMemoryFull
+        expr: sum without (shard) (increase(needletail_writes_refused_for_memory_total[5m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The memory of {{ $labels.instance }} is full, so it refuses writes. Delete keys, or raise --max-memory."
+      - alert: NeedletailMemoryLow
+        expr: |
+          sum without (shard) (needletail_keyspace_bytes) > 0.9 * needletail_memory_limit_bytes
+          unless sum without (shard) (needletail_records_evicted_total) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has used nine tenths of --max-memory. Delete keys, or raise it."
+      - alert: NeedletailConnectionsLow
+        expr: sum without (shard) (needletail_connections_open) > 0.9 * needletail_connections_limit
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has few connections left. Raise --max-connections and the limit of open files."
+      - alert: NeedletailServerErrors
+        expr: |
+          sum without (shard, class) (rate(needletail_requests_total{class="5xx"}[5m]))
+          > 0.05 * sum without (shard, class) (rate(needletail_requests_total{class!="resp"}[5m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} answers more than one HTTP request in twenty with 5xx. Run needletail status."
+      - alert: NeedletailSlow
+        expr: histogram_quantile(0.99, rate(needletail_request_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "One request in a hundred takes {{ $labels.instance }} over 0.1 s. Look at SLOWLOG GET and the processors."
+      - alert: NeedletailLoginsFail
+        expr: sum without (outcome) (rate(needletail_logins_total{outcome=~"refused|throttled"}[5m])) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Logins at {{ $labels.instance }} fail every second. Its log has the addresses."
+  # A node that runs alone has none of these metrics.
+  - name: needletail-cluster
+    rules:
+      - alert: NeedletailMemberDown
+        expr: needletail_cluster_members_alive < needletail_cluster_members
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} misses a member. Start it, or remove it with CLUSTER FORGET."
+      - alert: NeedletailNoMajority
+        expr: needletail_cluster_has_majority == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no majority. It refuses writes that read first, strong tables, and changes of accounts."
+      - alert: NeedletailEngineAway
+        expr: needletail_cluster_engine_connected == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not reach its engine. Read engine/engine.log in its --dir."
+      - alert: NeedletailEngineSick
+        expr: needletail_cluster_engine_healthy == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The engine of {{ $labels.instance }} has no leader, or is behind."
+      - alert: NeedletailReplicationLags
+        expr: needletail_cluster_lag_seconds > 30 and needletail_cluster_members_alive == needletail_cluster_members
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "All members are alive, but one is {{ $value }} s behind."
+      - alert: NeedletailMemberBehind
+        expr: needletail_cluster_members_behind > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A member cannot keep up. The log of {{ $labels.instance }} names it and says why."
+      - alert: NeedletailClockWrong
+        expr: needletail_cluster_clock_is_far == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is wrong, so it takes no writes. Check NTP."
+      - alert: NeedletailWritesLost
+        expr: increase(needletail_cluster_lost_writes_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes of {{ $labels.instance }} lost to later writes of the same keys after a partition."
