@@ -325,6 +325,14 @@ public enum Route: UInt8, CaseIterable, Sendable {
         }
     }
 
+    /// Whether `--operations` takes the route away from the main listener.
+    public var isForOperators: Bool {
+        switch self {
+        case .ready, .metrics, .stats, .membership: true
+        default: "\(row.path)".hasPrefix("/admin/")
+        }
+    }
+
     /// Matches the most frequently requested fixed paths, which are compared first.
     @inlinable @inline(__always)
     public static func frequent(_ path: RawSpan) -> Route? {

@@ -7,9 +7,9 @@ public import Wire
 /// becomes the member `record`, an error becomes two members.
 @safe public struct SocketAnswer {
     /// The id of the request, as it was sent; empty if it had none.
-    private let id: UnsafeRawBufferPointer
-    private let status: HTTPStatus
-    private let body: UnsafeRawBufferPointer
+    public let id: UnsafeRawBufferPointer
+    public let status: HTTPStatus
+    public let body: UnsafeRawBufferPointer
     private let name: StaticString
     /// The body is an object, and its members become members of the answer.
     private let isOpened: Bool

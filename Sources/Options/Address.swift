@@ -56,6 +56,17 @@ public struct Address: Sendable, Equatable, CustomStringConvertible {
         self.init(host: hostText.isEmpty ? "0.0.0.0" : String(hostText), port: port)
     }
 
+    /// Reads `http://` or `https://` with a host, perhaps a port, and nothing else.
+    init?(url: String) {
+        guard let scheme = ["http://", "https://"].first(where: url.hasPrefix) else { return nil }
+        let place = String(url.dropFirst(scheme.count).dropLast(url.last == "/" ? 1 : 0))
+        let usual = scheme == "https://" ? ":443" : ":80"
+        guard !place.isEmpty, let address = Address(place + usual) ?? Address(place) else {
+            return nil
+        }
+        self = address
+    }
+
     public var description: String {
         host.contains(":") ? "[\(host)]:\(port)" : "\(host):\(port)"
     }

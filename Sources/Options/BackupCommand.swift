@@ -97,13 +97,10 @@ enum BackupCommand {
 
     /// nil: the word is no URL.
     private static func node(_ word: String) throws(OptionsError) -> BackupRequest.Source? {
-        guard let scheme = ["http://", "https://"].first(where: word.hasPrefix) else { return nil }
-        let isSecure = scheme == "https://"
-        let place = String(word.dropFirst(scheme.count).dropLast(word.last == "/" ? 1 : 0))
+        let isSecure = word.hasPrefix("https://")
+        guard isSecure || word.hasPrefix("http://") else { return nil }
         // The URL is not repeated in the error, because it may hold a password.
-        guard !place.contains("@"),
-            let address = Address(place + (isSecure ? ":443" : ":80")) ?? Address(place)
-        else {
+        guard let address = Address(url: word) else {
             throw OptionsError(
                 "backup: the URL takes a host and a port only, as in http://127.0.0.1:6660; "
                     + "set a password in ADMIN_PASSWORD")

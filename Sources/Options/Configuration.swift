@@ -13,6 +13,8 @@ public struct Configuration: Sendable {
     public var advertise: Address?
     /// A further listener on which only RESP is spoken.
     public var respListen: Address?
+    /// A further listener, which alone serves the metrics and the admin's API.
+    public var operationsListen: Address?
     /// nil: a random id, kept in `dir`.
     public var nodeID: String?
     /// nil: a share of the machine's memory or of the cgroup's limit.

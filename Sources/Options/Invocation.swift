@@ -14,6 +14,8 @@ public enum Invocation: Sendable {
     case backup(BackupRequest)
     /// `restore SRC DIR`: makes a data directory from a backup.
     case restore(String, directory: String)
+    /// `status [URL]`: says whether a running node is well.
+    case status(Address, isSecure: Bool)
     /// `cert`: makes a certificate for this machine.
     case cert(CertRequest)
     /// `token --sub NAME`: prints a token.
@@ -41,6 +43,9 @@ public enum Invocation: Sendable {
         }
         if arguments.first == "restore" {
             return try BackupCommand.readRestore(Array(arguments.dropFirst()))
+        }
+        if arguments.first == "status" {
+            return try StatusCommand.read(Array(arguments.dropFirst()), environment: environment)
         }
         if arguments == ["version"] { return .print(OptionsText.version) }
         if words.contains("--version") { return .print(OptionsText.version) }

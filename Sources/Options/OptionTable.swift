@@ -42,6 +42,11 @@ extension Option {
             default: .automatic("none: RESP is spoken on the main port"),
             doc: "A further listener, for RESP alone, inline commands included."),
         Option(
+            "operations", .node, .address(ports: 0...65535) { $0.operationsListen = $1 },
+            default: .automatic("none: the main listener serves them"),
+            doc: "A further listener, for /ready, /metrics, /stats, /membership and /admin/. The "
+                + "main one then answers them with 404. Open the admin's console here."),
+        Option(
             "advertise", .node, .address(ports: 1...65535) { $0.advertise = $1 },
             default: .automatic("the listen address"),
             doc: "The address under which others reach this node; needed behind 0.0.0.0 or NAT."),

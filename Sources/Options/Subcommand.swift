@@ -1,6 +1,6 @@
 /// What `needletail` does besides serving, each with its help.
 enum Subcommand: String, CaseIterable {
-    case token, cert, check
+    case status, token, cert, check
     case backup, restore
     case importDump = "import"
     case exportDump = "export"
@@ -8,6 +8,7 @@ enum Subcommand: String, CaseIterable {
 
     var usage: String {
         switch self {
+        case .status: StatusCommand.usage
         case .token: TokenCommand.usage
         case .cert: CertCommand.usage
         case .check: CheckCommand.usage
@@ -21,6 +22,7 @@ enum Subcommand: String, CaseIterable {
     /// Its line in `--help`.
     var brief: String {
         switch self {
+        case .status: "Say whether a running node is well."
         case .token: "Print a token for the admin, a user or a device."
         case .cert: "Make a TLS certificate for this machine."
         case .check: "Check a data directory, or repair a copy of it."
@@ -35,6 +37,7 @@ enum Subcommand: String, CaseIterable {
     /// What `help COMMAND` and `COMMAND --help` print.
     var help: String {
         switch self {
+        case .status: StatusCommand.help
         case .token: TokenCommand.help
         case .cert: CertCommand.help
         case .check: CheckCommand.help

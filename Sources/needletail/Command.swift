@@ -24,6 +24,8 @@ enum Command {
             case .check(let request): return DirectoryCheck.run(request)
             case .backup(let request): return Node.backUp(request)
             case .restore(let source, let directory): return Node.restore(source, into: directory)
+            case .status(let address, let isSecure):
+                return Node.printStatus(of: address, isSecure: isSecure)
             case .cert(let request):
                 return CertCommand.make(
                     request, p12Password: variable("TLS_P12_PASSWORD") ?? "")

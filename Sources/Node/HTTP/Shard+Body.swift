@@ -36,7 +36,7 @@ extension Shard {
         var payer: Holder? = nil
         if Self.countedBytes(ofHead: headCount) > 0 {
             payer = unsafe holder(line, http.head, bytes)
-            guard reserveBody(headCount, for: payer) else { return refuseBody(line) }
+            guard reserveBody(headCount, for: payer) else { return unsafe refuseBody(line, bytes) }
         }
         if unsafe http.head.pointee.expectsContinue, bytes.count == headCount {
             var writer = writer(line)
@@ -173,9 +173,10 @@ extension Shard {
         return Holder(caller.asker, at: address)
     }
 
-    private mutating func refuseBody(_ line: Line) {
-        refuseRequest(
-            line, .serviceUnavailable, "Too many request bodies are arriving at once: try again")
+    private mutating func refuseBody(_ line: Line, _ raw: UnsafeRawBufferPointer? = nil) {
+        unsafe refuseRequest(
+            line, .serviceUnavailable, "Too many request bodies are arriving at once: try again",
+            raw: raw)
     }
 
     /// A long head counts against the body budget: over HTTP/2, a few bytes can repeat it on every

@@ -31,7 +31,8 @@ extension Shard {
         case .needMore: return 0
         case .violation(let violation):
             let isToHead = unsafe raw.starts(with: "HEAD ".utf8)
-            refuseRequest(line, violation.status, ErrorText(violation.sentence), toHead: isToHead)
+            unsafe refuseRequest(
+                line, violation.status, ErrorText(violation.sentence), toHead: isToHead, raw: raw)
             return count
         case .head:
             unsafe http.heads.remember(raw.bytes, connection: line.number, head.pointee)
@@ -112,6 +113,18 @@ extension Shard {
     /// Answers one complete request.
     mutating func answer(_ line: Line, _ request: borrowing Request) {
         let shape = shape(line, request)
+        guard line.flags.isDisjoint(with: [.refused, .needsTLS, .logsRefusals]) else {
+            return answerUnusual(line, request, shape)
+        }
+        route(line, request, shape)
+    }
+
+    @inline(never)
+    private mutating func answerUnusual(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        beginNote(line, request)
+        defer { endNote(line) }
         if line.flags.contains(.refused) {
             // Browsers never reconnect to a stream after any status but 200.
             return asksForStream(request) ? replyFarewell(line, shape) : replyFull(line, shape)
@@ -209,6 +222,7 @@ extension Shard {
     mutating func finishError(
         _ line: Line, _ shape: ReplyShape, _ sentence: ErrorText, _ begun: ByteWriter
     ) {
+        if line.flags.contains(.logsRefusals) { logRefusal(line, begun, sentence) }
         var writer = begun
         HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
         HTTPReplyHead.framing(.length(UInt64(sentence.bodyCount)), into: &writer)
@@ -218,10 +232,13 @@ extension Shard {
     }
 
     /// Replies to a request that can't be served, and closes the connection. A reply to HEAD never
-    /// has a body, even if the request was malformed.
+    /// has a body, even if the request was malformed. `raw` begins with the request, for the log.
     mutating func refuseRequest(
-        _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool = false
+        _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool = false,
+        raw: UnsafeRawBufferPointer? = nil
     ) {
+        let isNoted = unsafe beginNote(line, unserved: raw)
+        defer { if isNoted { endNote(line) } }
         var shape: ReplyShape = [.closes, .crossOrigin]
         if unsafe toHead || line.arriving?.pointee.head.method == .head {
             shape.insert(.headOnly)

@@ -27,7 +27,7 @@ extension Shard {
     mutating func answerPlainOwnReads(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
-        guard line.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS]),
+        guard line.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS, .logsRefusals]),
             !acceptsNoMoreRequests, !isLoading, !hasLocks,
             !(store.isInCluster && store.limits.isStrongByDefault)
         else { return 0 }

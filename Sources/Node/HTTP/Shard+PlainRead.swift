@@ -44,7 +44,8 @@ extension Shard {
         guard keyAt > 0, !acceptsNoMoreRequests,
             line.flags.isDisjoint(
                 with: isAlone
-                    ? [.defersReplies, .refused, .needsTLS] : [.refused, .needsTLS])
+                    ? [.defersReplies, .refused, .needsTLS, .logsRefusals]
+                    : [.refused, .needsTLS, .logsRefusals])
         else { return 0 }
         // A key may be locked by a transaction. The general path waits for the lock.
         guard !hasLocks else { return 0 }

@@ -19,7 +19,9 @@ extension Shard {
         if request.method == .get, request.path.equals("/health") {
             return unsafe replyJSON(line, shape, http.healthBody)
         }
-        if let route = Route.frequent(request.path) { return serve(route, line, request, shape) }
+        if let route = Route.frequent(request.path) {
+            return serveFixed(route, line, request, shape)
+        }
         if settings.testRoutes, request.path.begins(with: "/_test/") {
             return routeTest(line, request, shape)
         }
@@ -50,6 +52,17 @@ extension Shard {
             refuseRequest(line, .badRequest, .badEscape, toHead: shape.contains(.headOnly))
         case .none: routeNowhere(line, request, shape, path)
         }
+    }
+
+    /// Serves a path without a table, unless it belongs to the listener of `--operations`.
+    private mutating func serveFixed(
+        _ route: Route, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        if settings.hasOperationsListener, !line.flags.contains(.operations), route.isForOperators {
+            return replyError(
+                line, shape, .notFound, "This path is served only at the address of --operations")
+        }
+        serve(route, line, request, shape)
     }
 
     /// Calls the route's handler, if the route takes the method and the query.
@@ -167,7 +180,7 @@ extension Shard {
     private mutating func routeNowhere(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
-        if let route = Route.fixed(request.path) { return serve(route, line, request, shape) }
+        if let route = Route.fixed(request.path) { return serveFixed(route, line, request, shape) }
         if Self.hasPage(at: request.path) { return serve(.page, line, request, shape) }
         if !Percent.isPlain(request.path, as: .path) {
             var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
@@ -177,7 +190,7 @@ extension Shard {
             }
             let decoded = unsafe UnsafeRawBufferPointer(writer.written)
             if let route = unsafe Route.fixed(decoded.bytes) {
-                return serve(route, line, request, shape)
+                return serveFixed(route, line, request, shape)
             }
         }
         if path.isReserved, request.method == .put {

@@ -69,9 +69,9 @@ extension Shard {
             UInt64(unsafe String(decoding: raw[Int($0.start)..<Int($0.end)], as: UTF8.self))
         }
         if field != nil, stamp == nil {
-            refuseRequest(
+            unsafe refuseRequest(
                 line, .badRequest, "X-Needletail-Token takes the value from the reply to a write",
-                toHead: isHead)
+                toHead: isHead, raw: raw)
             return true
         }
         let resume = suspend(line, isHead: isHead)

@@ -322,9 +322,8 @@ extension Shard {
         _ ticket: UInt64, _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part],
         _ last: CommitPosition, from shard: Int
     ) {
-        if let place = mail.pending.place(of: ticket),
-            case .transaction(let transaction, let part) = mail.pending.recipient(place)
-        {
+        guard let place = mail.pending.place(of: ticket) else { return }
+        if case .transaction(let transaction, let part) = mail.pending.recipient(place) {
             let slot = Int(part)
             mail.pending.give(place)
             if last > 0 { unsafe transaction.pointee.note(last, of: shard) }
@@ -342,11 +341,13 @@ extension Shard {
             return unsafe transactionReplied(
                 transaction, slot, all ?? RESPText.error(RedisError.outOfRoom))
         }
-        let place = mail.pending.place(of: ticket)
-        let isMuted = place.map { unsafe mail.pending.places[Int($0)].isMuted } ?? false
-        let hasWaited = place.map { unsafe mail.pending.places[Int($0)].waitsOn > 0 } ?? false
+        let isMuted = unsafe mail.pending.places[Int(place)].isMuted
+        let hasWaited = unsafe mail.pending.places[Int(place)].waitsOn > 0
         deliver(ticket) { shard, line, _ in
             if hasWaited { line.flags.subtract([.servesManyKeys, .waiting]) }
+            if line.flags.contains(.logsRefusals) {
+                unsafe shard.logRefusal(line, ticket, reply: bytes)
+            }
             if isMuted { return }
             if unsafe !shard.append(line, bytes, parts) { shard.close(line) }
         }

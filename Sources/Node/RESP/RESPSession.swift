@@ -57,7 +57,10 @@ import Wire
     /// CLIENT TRACKING; nil while it is off.
     var tracking: ClientTracking? = nil
     /// CLIENT REPLY: whether replies are sent.
-    var replies = Replies.on
+    var replies = Replies.on { didSet { isUnusual = logsRefusals || replies != .on } }
+    var logsRefusals = false { didSet { isUnusual = logsRefusals || replies != .on } }
+    /// Replies are dropped or refusals are logged. An ordinary command tests only this.
+    private(set) var isUnusual = false
 
     enum Replies: UInt8 { case on, off, skipNext, skip }
 

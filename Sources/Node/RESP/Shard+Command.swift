@@ -12,8 +12,13 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
         let resp = unsafe resp
-        if unsafe session.pointee.replies != .on, unsafe !resp.pointee.mutes {
-            return unsafe commandWithoutReply(line, session, words)
+        if unsafe session.pointee.isUnusual {
+            if unsafe session.pointee.replies != .on, unsafe !resp.pointee.mutes {
+                return unsafe commandWithoutReply(line, session, words)
+            }
+            if settings.logsRefusals, !notes.isOpen {
+                return unsafe notedCommand(line, session, words)
+            }
         }
         unsafe session.pointee.lastMs = turn.nowMs
         if unsafe turn.wallMs >= session.pointee.apiKeyEndsAtMs {

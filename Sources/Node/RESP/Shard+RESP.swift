@@ -35,11 +35,8 @@ extension Shard {
         let resp = unsafe resp
         let id = unsafe resp.pointee.nextID
         unsafe resp.pointee.nextID += UInt64(state.pointee.shardCount)
-        let isForRESP = line.flags.contains(.respListener)
         let session = UnsafeMutablePointer<RESPSession>.allocate(capacity: 1)
-        let isTrusted =
-            (peer?.isLoopback ?? false)
-            && (isForRESP ? settings.respListenerIsLoopback : settings.listenerIsLoopback)
+        let isTrusted = (peer?.isLoopback ?? false) && hasLoopbackListener(line)
         unsafe session.initialize(
             to: RESPSession(
                 id: id,
@@ -49,6 +46,7 @@ extension Shard {
                 isTrusted: isTrusted, address: peer?.text ?? "?:0",
                 local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: turn.nowMs))
         unsafe session.pointee.limits.allowsInline = allowsInline
+        unsafe session.pointee.logsRefusals = settings.logsRefusals
         unsafe applyLogin(line, &session.pointee)
         unsafe resp.pointee.sessions.append(line.number)
         return unsafe session
@@ -241,10 +239,9 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ arriving: ArrivingCommand
     ) {
         let resp = unsafe resp
-        if unsafe session.pointee.replies == .on {
-            unsafe resp.pointee.out.error(
-                "OOM Too many long commands are arriving at the same time")
-        }
+        let refusal: StaticString = "OOM Too many long commands are arriving at the same time"
+        if unsafe session.pointee.replies == .on { unsafe resp.pointee.out.error(refusal) }
+        if settings.logsRefusals { unsafe logRefusal(line, session, ofUnparsed: refusal) }
         if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
         unsafe breakQueue(session)
         var skipper = RESPSkipper()

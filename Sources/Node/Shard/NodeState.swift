@@ -38,6 +38,7 @@ import Synchronization
     let hasWarnedOfPeerUser = Atomic<Bool>(false)
     /// Redis clients that are blocked in a command such as BLPOP.
     let blockedClients = Atomic<Int>(0)
+    let refusalLines = Guarded(LineAllowance())
     let scripts = Scripts()
     let options = LiveOptions()
     /// Shared state of the Redis server commands: SLOWLOG, MONITOR, CLIENT PAUSE, CONFIG SET.

@@ -43,6 +43,8 @@ import Wire
     /// State that all RESP connections share.
     let resp: UnsafeMutablePointer<RESPState>
     var metrics: Metrics
+    /// Requests that may still be refused. Empty unless `--log-level` is `debug`.
+    var notes = RequestNotes()
 
     /// The store is behind a pointer, so that a command can use it without the shard.
     var store: Store {
@@ -52,6 +54,7 @@ import Wire
     var log: Logger { store.log }
 
     static let respListener: UInt32 = 1
+    static let operationsListener: UInt32 = 2
     /// How soon a shard tries again when a mailbox was too full for its answers.
     private static let backlogRetryMs: UInt64 = 1
     /// Changes are sent before replies if they go to at most this many subscribers.

@@ -33,6 +33,9 @@ import Wire
     /// Whether only this machine can reach the listeners.
     var listenerIsLoopback = false
     var respListenerIsLoopback = false
+    var operationsListenerIsLoopback = false
+    var hasOperationsListener = false
+    var logsRefusals = false
     /// Only this machine reaches the node, and it has no `ADMIN_PASSWORD`.
     var isLocalMode = false
     /// Whether there is an `ADMIN_PASSWORD`.

@@ -74,7 +74,8 @@ public enum Node {
         let address = try SocketAddress.resolve(
             host: configuration.listen.host, port: configuration.listen.port)
         let listener = try Listener.listen(on: address)
-        let respListener = try listenForRESP(configuration)
+        let respListener = try listen(on: configuration.respListen)
+        let operationsListener = try listen(on: configuration.operationsListen)
         var bootstrap = try ClusterBootstrap(
             configuration, nodeID: directory.nodeID, bound: listener.address,
             directory: directory.path, log: log, whyUnreadable: TokenKeys.whyUnreadable)
@@ -104,10 +105,14 @@ public enum Node {
             descriptors.connectionsMax)
         var settings = shardSettings(configuration, connectionsMax: connectionsMax)
         settings.listenerIsLoopback = listener.address.isLoopback
-        settings.respListenerIsLoopback = respListener?.isLoopback ?? false
+        settings.respListenerIsLoopback = respListener?.address.isLoopback ?? false
+        settings.operationsListenerIsLoopback = operationsListener?.address.isLoopback ?? false
+        settings.hasOperationsListener = operationsListener != nil
+        settings.logsRefusals = configuration.logLevel == .debug
         settings.hasAdmin = configuration.adminPassword != nil
         settings.isLocalMode =
-            settings.listenerIsLoopback && respListener?.isLoopback != false && !settings.hasAdmin
+            settings.listenerIsLoopback && respListener?.address.isLoopback != false
+            && operationsListener?.address.isLoopback != false && !settings.hasAdmin
         var limits = StoreLimits()
         limits.valueBytesMax = configuration.valueBytesMax
         limits.memoryBytesMax = keyspace.memoryBytesMax * shardCount
@@ -140,6 +145,7 @@ public enum Node {
             ("dir", directory.path))
         logIO(choice, log)
         warnOfNetworkSettings(configuration, listener.address, log)
+        if let operationsListener { warnOfNoTLS(configuration, operationsListener.address, log) }
         if let refusal = ScriptMachine.timerRefusal {
             log.warn("only the admin may run scripts", ("why", "\(refusal)"))
         }
@@ -181,14 +187,13 @@ public enum Node {
             shardWakers: wakers, cluster: cluster)
         unsafe state.pointee.redisAdmin.set(.cluster, cluster != nil)
         let report = ShardReport(expecting: shardCount)
-        let listenerFD = listener.release()
+        let listenerFDs = [listener.release(), respListener?.fd, operationsListener?.fd]
         for number in 0..<shardCount {
             let start = unsafe ShardStart(
                 number: number, settings: settings, limits: limits, state: state, choice: choice,
                 slotCount: connectionsMax + state.pointee.http2Streams.countMax
                     + settings.refusalsMax, healthBody: health,
-                listenerFD: number == 0 ? listenerFD : -1,
-                respListenerFD: number == 0 ? respListener?.fd ?? -1 : -1, log: log,
+                listenerFDs: number == 0 ? listenerFDs : [], log: log,
                 keyspace: keyspace, registry: registry, owners: owners,
                 contentTypes: contentTypes, usage: usage, accounts: accounts, rates: rates,
                 certificates: certificates, database: database?.exchange,
@@ -239,7 +244,10 @@ public enum Node {
         logWhatStrangersRead(registry, log)
         let home = homePage(at: bound, scheme: configuration.requiresTLS ? "https" : "http")
         log.info("listening", ("addr", bound), ("open", home))
-        if let respListener { log.info("listening for RESP", ("addr", respListener.text)) }
+        if let respListener { log.info("listening for RESP", ("addr", respListener.address.text)) }
+        if let operationsListener {
+            log.info("listening for operations", ("addr", operationsListener.address.text))
+        }
         let signal = wait(signals, renewing: certificates)
         log.info("draining", ("signal", signal == SIGINT ? "SIGINT" : "SIGTERM"), ("addr", bound))
         var drainMs = UInt64(configuration.drainTimeoutMs)
@@ -282,14 +290,15 @@ public enum Node {
         }
     }
 
-    private static func listenForRESP(
-        _ configuration: Configuration
-    ) throws(SystemError) -> (fd: Int32, isLoopback: Bool, text: String)? {
-        guard let wanted = configuration.respListen else { return nil }
+    /// Opens a further listener, if it is wanted.
+    private static func listen(
+        on wanted: Address?
+    ) throws(SystemError) -> (fd: Int32, address: SocketAddress)? {
+        guard let wanted else { return nil }
         let listener = try Listener.listen(
             on: try SocketAddress.resolve(host: wanted.host, port: wanted.port))
         let address = listener.address
-        return (listener.release(), address.isLoopback, address.text)
+        return (listener.release(), address)
     }
 
     /// Lets the shards finish. After `timeoutMs`, or at a second signal, waits no longer.
@@ -405,7 +414,7 @@ public enum Node {
             ("other_public_tables", registry.publicCount))
     }
 
-    private static func warnOfNetworkSettings(
+    private static func warnOfNoTLS(
         _ configuration: Configuration, _ address: SocketAddress, _ log: Logger
     ) {
         if !address.isLoopback, configuration.tlsCertificate == nil, configuration.tlsPKCS12 == nil
@@ -418,6 +427,12 @@ public enum Node {
                         + "a proxy with TLS in front"
                 ))
         }
+    }
+
+    private static func warnOfNetworkSettings(
+        _ configuration: Configuration, _ address: SocketAddress, _ log: Logger
+    ) {
+        warnOfNoTLS(configuration, address, log)
         if configuration.listen.isUnspecified, configuration.advertise == nil {
             log.warn(
                 "no address for other nodes", ("addr", address.text),

@@ -15,9 +15,9 @@ import Synchronization
     let choice: IOProbe.Choice
     let slotCount: Int
     let healthBody: UnsafeRawBufferPointer
-    /// The listening socket. It is -1 on all shards but the one that accepts connections.
-    let listenerFD: Int32
-    let respListenerFD: Int32
+    /// The listening sockets by their numbers: main, RESP, operations. Only the shard that accepts
+    /// connections has any.
+    let listenerFDs: [Int32?]
     let log: Logger
     let keyspace: Keyspace.Settings
     let registry: TableRegistry
@@ -49,9 +49,8 @@ import Synchronization
             var shard = try Shard.make(self, driver: driver)
             report.isReady()
             if report.waitForAll() {
-                if listenerFD >= 0 { shard.startAccepting(listenerFD, listener: 0) }
-                if respListenerFD >= 0 {
-                    shard.startAccepting(respListenerFD, listener: Shard.respListener)
+                for case (let listener, let fd?) in listenerFDs.enumerated() {
+                    shard.startAccepting(fd, listener: UInt32(listener))
                 }
                 shard.run()
             }

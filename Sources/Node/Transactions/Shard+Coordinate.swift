@@ -682,6 +682,9 @@ extension Shard {
         leaveLines(ticket, waitsOn)
         deliver(ticket) { shard, line, _ in
             line.flags.subtract([.servesManyKeys, .waiting])
+            if line.flags.contains(.logsRefusals), let reply {
+                unsafe reply.withUnsafeBytes { unsafe shard.logRefusal(line, ticket, reply: $0) }
+            }
             if isMuted { return }
             let isSent =
                 if let reply {

@@ -93,6 +93,10 @@ internal import Wire
         /// `hasWrite`: that write has arrived.
         static let awaitsWrite = Flags(rawValue: 1 << 25)
         static let hasWrite = Flags(rawValue: 1 << 26)
+        /// Accepted by the listener of `--operations`.
+        static let operations = Flags(rawValue: 1 << 29)
+        /// `--log-level` is `debug`: each request is noted, so that its refusal can be logged.
+        static let logsRefusals = Flags(rawValue: 1 << 30)
     }
 
     static let noBlock = UInt32.max

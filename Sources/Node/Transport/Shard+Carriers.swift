@@ -48,7 +48,7 @@ extension Shard {
         unsafe layer.initialize(to: Layer(.stream(stream, carrier: carrier.number)))
         unsafe line.layer = unsafe layer
         line.session = .http
-        if carrier.flags.contains(.needsTLS) { line.flags.insert(.needsTLS) }
+        line.flags.formUnion(carrier.flags.intersection([.needsTLS, .operations, .logsRefusals]))
         stream.line = line.number
         return line
     }

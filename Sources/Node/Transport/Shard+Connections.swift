@@ -40,8 +40,17 @@ extension Shard {
         if listener == Self.respListener {
             line.flags.insert(.respListener)
         }
+        if listener == Self.operationsListener { line.flags.insert(.operations) }
+        if settings.logsRefusals { line.flags.insert(.logsRefusals) }
         transport.driver.open(line.number, fd: fd)
         transport.driver.receive(line.number)
+    }
+
+    /// Whether only this machine can reach the listener that accepted the connection.
+    mutating func hasLoopbackListener(_ line: Line) -> Bool {
+        if line.flags.contains(.respListener) { return settings.respListenerIsLoopback }
+        if line.flags.contains(.operations) { return settings.operationsListenerIsLoopback }
+        return settings.listenerIsLoopback
     }
 
     /// A slot for a new connection on the socket `fd`, or nil. An HTTP/2 stream has a `carrier`. A

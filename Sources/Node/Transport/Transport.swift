@@ -71,7 +71,7 @@ import Synchronization
     /// When the next check for stalled connections is due.
     var stalledCheckMs: UInt64 = 0
 
-    static let listenersMax = 2
+    static let listenersMax = 3
 
     static func make(
         driver: Driver, slotCount: Int, blockPoolBytes: Int, certificates: Certificates?,

@@ -27,12 +27,16 @@ extension Shard {
                 message, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
             {
             case .request(let request):
+                if line.flags.contains(.logsRefusals) {
+                    unsafe note(line, session, request.id, request)
+                }
                 if accounts.rates.countsAll, unsafe !mayAsk(session) {
                     return unsafe sendError(
                         line, id: request.id, .tooManyRequests, ErrorText.overRate)
                 }
                 unsafe runSocketRequest(line, session, request)
             case .refused(let id, let sentence):
+                if line.flags.contains(.logsRefusals) { unsafe note(line, session, id, nil) }
                 unsafe sendError(line, id: id, .badRequest, sentence)
             }
         }
@@ -255,6 +259,7 @@ extension Shard {
     /// `long` contains the answer's body, if that is sent from shared memory.
     mutating func sendSocketAnswer(_ line: Line, _ answer: SocketAnswer, _ long: SharedBytes? = nil)
     {
+        if line.flags.contains(.logsRefusals) { logRefusal(line, answer) }
         var writer = writer(line)
         WebSocketFrame.head(.text, answer.byteCount, into: &writer)
         answer.writeHead(into: &writer)

@@ -19,6 +19,8 @@ extension Shard {
         guard isCounted(request) else { return nil }
         let verdict = accounts.rates.buckets.take(subject(of: request, line), nowNs: turn.startNs)
         if verdict.allowed { return nil }
+        beginNote(line, request)
+        defer { endNote(line) }
 
         var used = unsafe Int(http.head.pointee.headByteCount)
         switch unsafe http.head.pointee.body {

@@ -383,6 +383,7 @@ extension Shard {
         if outcome.position > 0 {
             line.revealedTurn = turn.number
         }
+        if line.flags.contains(.logsRefusals) { logRefusal(line, outcome) }
         let count = outcome.bodyCount(store.owners)
         var writer = beginAnswer(
             line, shape, outcome.status, tag: outcome.tag, outcome.extras, count: count)
@@ -416,6 +417,7 @@ extension Shard {
         if unsafe line.resp != nil {
             return unsafe logInAnswered(line, status, body)
         }
+        if line.flags.contains(.logsRefusals) { unsafe logRefusal(line, status, body: body) }
         let writer = beginAnswer(
             line, shape, status, tag: tag, extras, count: body.count)
         commit(line, writer)
@@ -443,6 +445,9 @@ extension Shard {
     mutating func replyText(
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ text: LongText
     ) {
+        if line.flags.contains(.logsRefusals) {
+            unsafe text.text.withUnsafeBytes { unsafe logRefusal(line, status, body: $0) }
+        }
         let writer = beginAnswer(line, shape, status, tag: nil, .none, count: text.count)
         commit(line, writer)
         if !shape.contains(.headOnly), !append(line, text) { close(line) }
