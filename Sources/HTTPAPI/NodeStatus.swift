@@ -100,7 +100,7 @@ private struct Field {
         unsafe bytes.withUnsafeBytes { raw in
             var all: [(name: String, value: Field)] = []
             var walk = unsafe JSONMembers(raw)
-            while case .member(let member) = unsafe walk.next() {
+            while case .member(let member) = walk.next() {
                 all.append((Field(bytes[member.name]).text, Field(bytes[member.value])))
             }
             return all

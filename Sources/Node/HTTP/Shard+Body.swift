@@ -145,7 +145,7 @@ extension Shard {
             unsafe request.pointee.holder = payer
         }
         if unsafe !reserveBody(capacity - before, for: request.pointee.holder) {
-            refuseBody(line)
+            unsafe refuseBody(line, nil)
             return false
         }
         let larger = unsafe realloc(request.pointee.body, capacity)
@@ -173,10 +173,10 @@ extension Shard {
         return Holder(caller.asker, at: address)
     }
 
-    private mutating func refuseBody(_ line: Line, _ raw: UnsafeRawBufferPointer? = nil) {
+    private mutating func refuseBody(_ line: Line, _ raw: UnsafeRawBufferPointer?) {
         unsafe refuseRequest(
             line, .serviceUnavailable, "Too many request bodies are arriving at once: try again",
-            raw: raw)
+            toHead: false, raw: raw)
     }
 
     /// A long head counts against the body budget: over HTTP/2, a few bytes can repeat it on every

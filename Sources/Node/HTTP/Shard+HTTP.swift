@@ -232,10 +232,17 @@ extension Shard {
     }
 
     /// Replies to a request that can't be served, and closes the connection. A reply to HEAD never
-    /// has a body, even if the request was malformed. `raw` begins with the request, for the log.
+    /// has a body, even if the request was malformed.
     mutating func refuseRequest(
-        _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool = false,
-        raw: UnsafeRawBufferPointer? = nil
+        _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool = false
+    ) {
+        unsafe refuseRequest(line, status, sentence, toHead: toHead, raw: nil)
+    }
+
+    /// `raw` begins with the request, for the log.
+    mutating func refuseRequest(
+        _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool,
+        raw: UnsafeRawBufferPointer?
     ) {
         let isNoted = unsafe beginNote(line, unserved: raw)
         defer { if isNoted { endNote(line) } }

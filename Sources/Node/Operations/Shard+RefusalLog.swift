@@ -2,6 +2,7 @@ import Accounts
 import HTTPAPI
 import Keyspace
 import Machine
+import RedisCommands
 import Storage
 import Wire
 
