@@ -16,7 +16,7 @@ private let parts: [String: String] = [
 private let allowedFolders: [String: [String]] = [
     "turn.nowMs": [], "turn.wallMs": [], "turn.number": [], "turn.startNs": [], "turn.date": [],
     "turn.shareStartNs": ["Transactions"], "turn.isClockDue": ["RESP"],
-    "metrics.counters": [], "metrics.shown": ["Live", "RESP"],
+    "metrics.counters": [], "metrics.shown": ["Live", "RESP"], "metrics.notes": ["RESP"],
 
     "transport.slotCount": ["HTTP", "Live"],
     "transport.lineNumbers": ["Commit", "Live", "Operations"],
@@ -32,6 +32,7 @@ private let allowedFolders: [String: [String]] = [
     "mail.pending": [], "mail.backlogs": ["HTTP", "Live", "RESP"],
     "mail.revealingAnswers": ["Commit", "RESP"], "mail.postponed": ["HTTP"],
     "mail.prefixRequests": ["HTTP"],
+    "mail.deferringPlace": ["Operations"],
     "mail.askedReads": ["HTTP"], "mail.deferBuffer": ["HTTP", "Transport"],
 
     // A WebSocket is a subscriber in another format.
@@ -46,8 +47,8 @@ private let allowedFolders: [String: [String]] = [
 
     // A transaction runs commands, and answers as they do.
     "resp.channels": ["Transactions"], "resp.continues": ["Transactions"],
-    "resp.lookup": ["Transactions"], "resp.mustSend": ["Transactions"],
-    "resp.mutes": ["Transactions"], "resp.out": ["Transactions"],
+    "resp.lookup": ["Operations", "Transactions"], "resp.mustSend": ["Transactions"],
+    "resp.mutes": ["Transactions"], "resp.out": ["Operations", "Transactions"],
     "resp.waitingWriters": ["Transactions"], "resp.stalled": ["Mail", "Transactions"],
     "resp.called": ["Member"],
 ]

@@ -6,6 +6,8 @@ struct Metrics {
     let shown: ShardMetrics
     /// Requests whose duration has been counted.
     var timedRequests: UInt64 = 0
+    /// Requests that may still be refused. Empty unless `--log-level` is `debug`.
+    var notes = RequestNotes()
 
     init(shown: ShardMetrics) { self.shown = shown }
 }

@@ -37,7 +37,7 @@ extension Shard {
 
     /// Notes a request that is refused before it is routed. False: no note was needed.
     mutating func beginNote(_ line: Line, unserved raw: UnsafeRawBufferPointer?) -> Bool {
-        guard settings.logsRefusals, !notes.isOpen else { return false }
+        guard settings.logsRefusals, !metrics.notes.isOpen else { return false }
         let input = line.input
         var bytes =
             unsafe raw
@@ -53,16 +53,16 @@ extension Shard {
 
     /// Ties the open note to the slot in which its reply is awaited, if there is one.
     mutating func endNote(_ line: Line) {
-        guard notes.isOpen else { return }
-        notes.isOpen = false
+        guard metrics.notes.isOpen else { return }
+        metrics.notes.isOpen = false
         let place = line.lastPending
-        guard place != PendingReplies.none, var note = notes.byLine[line.number]?.popLast(),
+        guard place != PendingReplies.none, var note = metrics.notes.byLine[line.number]?.popLast(),
             unsafe !mail.pending.places[Int(place)].isReady
         else { return }
         note.ticket = mail.pending.ticket(place)
         // The slot is an earlier request's if this one has written nothing yet.
-        guard notes.byLine[line.number]?.last?.ticket != note.ticket else { return }
-        notes.byLine[line.number]?.append(note)
+        guard metrics.notes.byLine[line.number]?.last?.ticket != note.ticket else { return }
+        metrics.notes.byLine[line.number]?.append(note)
     }
 
     /// `head` is the reply so far, which begins as `HTTP/1.1 401` does.
@@ -89,7 +89,7 @@ extension Shard {
         guard status.isRefusal else { return }
         // A reply that is not next in order is written into its slot. Any other has given its slot
         // back, or never had one.
-        let all = notes.byLine[line.number] ?? []
+        let all = metrics.notes.byLine[line.number] ?? []
         let place = mail.deferringPlace
         let ticket = place == PendingReplies.none ? nil : mail.pending.ticket(place)
         let note = all.first { ticket != nil && $0.ticket == ticket } ?? all.last { !isAwaited($0) }
@@ -112,18 +112,18 @@ extension Shard {
             note.path = RequestNote.shown(Array(parts.joined(separator: "/".utf8)))
         }
         // Answers come in any order, and a page of keys leaves its note behind.
-        var all = notes.byLine.removeValue(forKey: line.number) ?? []
+        var all = metrics.notes.byLine.removeValue(forKey: line.number) ?? []
         if unsafe session.pointee.pendingCount == 0 { all = [] }
         if all.count >= Int(settings.pipelineDepthMax) { all.removeFirst() }
         all.append(note)
-        notes.byLine[line.number] = all
+        metrics.notes.byLine[line.number] = all
     }
 
     @inline(never)
     mutating func logRefusal(_ line: Line, _ answer: SocketAnswer) {
         let id = unsafe Array(answer.id)
-        let index = notes.byLine[line.number]?.lastIndex { $0.id == id }
-        let note = index.flatMap { notes.byLine[line.number]?.remove(at: $0) }
+        let index = metrics.notes.byLine[line.number]?.lastIndex { $0.id == id }
+        let note = index.flatMap { metrics.notes.byLine[line.number]?.remove(at: $0) }
         guard answer.status.isRefusal else { return }
         unsafe write(note ?? RequestNote(method: "ws"), line, answer.status, answer.body)
     }
@@ -156,8 +156,9 @@ extension Shard {
     /// A ticket without a note belongs to replies that only waited for the disk.
     @inline(never)
     mutating func logRefusal(_ line: Line, _ ticket: UInt64, reply: UnsafeRawBufferPointer) {
-        guard unsafe reply.first == UInt8(ascii: "-"), let all = notes.byLine[line.number],
-            let note = all.first(where: { $0.ticket == ticket }) ?? (notes.isOpen ? all.last : nil)
+        guard unsafe reply.first == UInt8(ascii: "-"), let all = metrics.notes.byLine[line.number],
+            let note = all.first(where: { $0.ticket == ticket })
+                ?? (metrics.notes.isOpen ? all.last : nil)
         else { return }
         unsafe write(note, line, reply: reply)
     }
@@ -172,11 +173,11 @@ extension Shard {
     // MARK: Notes and lines
 
     private mutating func begin(_ note: RequestNote, _ line: Line) {
-        var all = notes.byLine.removeValue(forKey: line.number) ?? []
+        var all = metrics.notes.byLine.removeValue(forKey: line.number) ?? []
         all.removeFirst(all.firstIndex { isAwaited($0) } ?? all.count)
         all.append(note)
-        notes.byLine[line.number] = all
-        notes.isOpen = true
+        metrics.notes.byLine[line.number] = all
+        metrics.notes.isOpen = true
     }
 
     private mutating func isAwaited(_ note: RequestNote) -> Bool {

@@ -16,7 +16,7 @@ extension Shard {
             if unsafe session.pointee.replies != .on, unsafe !resp.pointee.mutes {
                 return unsafe commandWithoutReply(line, session, words)
             }
-            if settings.logsRefusals, !notes.isOpen {
+            if settings.logsRefusals, !metrics.notes.isOpen {
                 return unsafe notedCommand(line, session, words)
             }
         }

@@ -43,8 +43,6 @@ import Wire
     /// State that all RESP connections share.
     let resp: UnsafeMutablePointer<RESPState>
     var metrics: Metrics
-    /// Requests that may still be refused. Empty unless `--log-level` is `debug`.
-    var notes = RequestNotes()
 
     /// The store is behind a pointer, so that a command can use it without the shard.
     var store: Store {
