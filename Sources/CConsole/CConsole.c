@@ -49,11 +49,80 @@ static const unsigned char docs_js[] = {
 static const unsigned char markdown_js[] = {
 #embed "files/markdown.js"
 };
+static const unsigned char console_api_js[] = {
+#embed "files/console/api.js"
+};
+static const unsigned char console_console_css[] = {
+#embed "files/console/console.css"
+};
+static const unsigned char console_dashboard_html[] = {
+#embed "files/console/dashboard.html"
+};
+static const unsigned char console_login_html[] = {
+#embed "files/console/login.html"
+};
+static const unsigned char console_main_js[] = {
+#embed "files/console/main.js"
+};
+static const unsigned char console_parts_js[] = {
+#embed "files/console/parts.js"
+};
+static const unsigned char console_pulse_js[] = {
+#embed "files/console/pulse.js"
+};
+static const unsigned char console_records_js[] = {
+#embed "files/console/records.js"
+};
+static const unsigned char console_session_js[] = {
+#embed "files/console/session.js"
+};
+static const unsigned char console_signup_html[] = {
+#embed "files/console/signup.html"
+};
+static const unsigned char console_value_js[] = {
+#embed "files/console/value.js"
+};
+static const unsigned char console_words_js[] = {
+#embed "files/console/words.js"
+};
+static const unsigned char view_admin_js[] = {
+#embed "files/console/views/admin.js"
+};
+static const unsigned char view_api_keys_js[] = {
+#embed "files/console/views/api-keys.js"
+};
+static const unsigned char view_cluster_js[] = {
+#embed "files/console/views/cluster.js"
+};
+static const unsigned char view_keys_js[] = {
+#embed "files/console/views/keys.js"
+};
+static const unsigned char view_live_js[] = {
+#embed "files/console/views/live.js"
+};
+static const unsigned char view_one_key_js[] = {
+#embed "files/console/views/one-key.js"
+};
+static const unsigned char view_overview_js[] = {
+#embed "files/console/views/overview.js"
+};
+static const unsigned char view_sign_in_js[] = {
+#embed "files/console/views/sign-in.js"
+};
+static const unsigned char view_usage_js[] = {
+#embed "files/console/views/usage.js"
+};
+static const unsigned char search_js[] = {
+#embed "files/search.js"
+};
 static const unsigned char readme_md[] = {
 #embed "../../docs/README.md"
 };
 static const unsigned char live_dashboard_md[] = {
 #embed "../../docs/guides/live-dashboard.md"
+};
+static const unsigned char console_md[] = {
+#embed "../../docs/guides/console.md"
 };
 static const unsigned char leaderboard_md[] = {
 #embed "../../docs/guides/leaderboard.md"
@@ -206,8 +275,31 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/client.js", SCRIPT, client_js),
     FILE("/assets/docs.js", SCRIPT, docs_js),
     FILE("/assets/markdown.js", SCRIPT, markdown_js),
+    FILE("/assets/console/api.js", SCRIPT, console_api_js),
+    FILE("/assets/console/console.css", STYLE, console_console_css),
+    FILE("/dashboard", HTML, console_dashboard_html),
+    FILE("/login", HTML, console_login_html),
+    FILE("/assets/console/main.js", SCRIPT, console_main_js),
+    FILE("/assets/console/parts.js", SCRIPT, console_parts_js),
+    FILE("/assets/console/pulse.js", SCRIPT, console_pulse_js),
+    FILE("/assets/console/records.js", SCRIPT, console_records_js),
+    FILE("/assets/console/session.js", SCRIPT, console_session_js),
+    FILE("/signup", HTML, console_signup_html),
+    FILE("/assets/console/value.js", SCRIPT, console_value_js),
+    FILE("/assets/console/words.js", SCRIPT, console_words_js),
+    FILE("/assets/console/views/admin.js", SCRIPT, view_admin_js),
+    FILE("/assets/console/views/api-keys.js", SCRIPT, view_api_keys_js),
+    FILE("/assets/console/views/cluster.js", SCRIPT, view_cluster_js),
+    FILE("/assets/console/views/keys.js", SCRIPT, view_keys_js),
+    FILE("/assets/console/views/live.js", SCRIPT, view_live_js),
+    FILE("/assets/console/views/one-key.js", SCRIPT, view_one_key_js),
+    FILE("/assets/console/views/overview.js", SCRIPT, view_overview_js),
+    FILE("/assets/console/views/sign-in.js", SCRIPT, view_sign_in_js),
+    FILE("/assets/console/views/usage.js", SCRIPT, view_usage_js),
+    FILE("/assets/search.js", SCRIPT, search_js),
     FILE("/assets/docs/README.md", MARKDOWN, readme_md),
     FILE("/assets/docs/live-dashboard.md", MARKDOWN, live_dashboard_md),
+    FILE("/assets/docs/console.md", MARKDOWN, console_md),
     FILE("/assets/docs/leaderboard.md", MARKDOWN, leaderboard_md),
     FILE("/assets/docs/private-push.md", MARKDOWN, private_push_md),
     FILE("/assets/docs/your-own-tokens.md", MARKDOWN, your_own_tokens_md),

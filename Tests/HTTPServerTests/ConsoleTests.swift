@@ -8,7 +8,7 @@ import Testing
     ) throws {
         let server = try Server.start(io: io)
         let client = try server.connect()
-        var waiting = ["/", "/client", "/needletail.js", "/assets/needletail.py"]
+        var waiting = ["/", "/client", "/login", "/needletail.js", "/assets/needletail.py"]
         var seen: Set<String> = []
         while let target = waiting.popLast() {
             guard seen.insert(target).inserted else { continue }
@@ -23,6 +23,7 @@ import Testing
         }
         #expect(
             seen.isSuperset(of: ["/assets/style.css", "/assets/landing.js", "/assets/client.js"]))
+        #expect(seen.isSuperset(of: ["/signup", "/dashboard", "/assets/console/views/keys.js"]))
         #expect(try client.ask("POST", "/client").status == 405)
         #expect(try client.ask("GET", "/assets/none").status == 404)
     }
@@ -33,7 +34,10 @@ import Testing
         guard isScript || text.hasPrefix("<!doctype") else { return [] }
         let pattern = isScript ? #/(?m)^import .* from '([^']+)'/# : #/(?:href|src)="([^"#]+)/#
         return text.matches(of: pattern).map { match in
-            match.1.hasPrefix("./") ? "/assets/" + match.1.dropFirst(2) : String(match.1)
+            guard match.1.hasPrefix(".") else { return String(match.1) }
+            let folder = target.split(separator: "/").dropLast(match.1.hasPrefix("../") ? 2 : 1)
+            let rest = match.1.split(separator: "/").dropFirst()
+            return "/" + (Array(folder) + Array(rest)).joined(separator: "/")
         }
     }
 }

@@ -1,7 +1,8 @@
 // Shows the pages of the project's `docs` folder, which are in the binary as they are: so they are always
 // those of the version that runs. Markdown becomes elements, never markup.
 import { element, one, copyable } from './page.js'
-import { blocks, inline } from './markdown.js'
+import { anchor, blocks, inline } from './markdown.js'
+import { offerSearch } from './search.js'
 
 const languages = { sh: 'curl', js: 'JavaScript', python: 'Python' }
 const name = location.pathname.split('/')[2] || 'README'
@@ -14,8 +15,6 @@ function link(target) {
   if (page) return page === 'README' ? `/docs${place}` : `/docs/${page}${place}`
   return /^(https?:|#|\/)/.test(target) ? target : null
 }
-
-const anchor = (text) => text.toLowerCase().replace(/[^\w\s-]/g, '').trim().replace(/\s/g, '-')
 
 function code(text) {
   const shown = element('div', 'cmd', element('code', '', text))
@@ -111,6 +110,7 @@ for (const block of blocks(index)) {
   if (items.length) one('#index').append(element('ul', '', ...items.map((item) => rich('li', item))))
 }
 for (const one of document.querySelectorAll('#index a')) if (one.pathname === location.pathname) one.ariaCurrent = 'page'
+offerSearch([...new Set([...document.querySelectorAll('#index a')].map((a) => a.pathname.split('/')[2]))], fetchPage)
 choose(localStorage.getItem('language') || 'sh')
 // The place that the address names was not there yet when the browser looked for it.
 if (location.hash) document.getElementById(decodeURIComponent(location.hash.slice(1)))?.scrollIntoView()

@@ -1,6 +1,7 @@
 // The demo on the landing page. It writes a real record on this node, listens to it four times, and
 // shows the time from each write to each listener as this page measured it.
-import { watch, put, post } from '/needletail.js'
+import { watch, put } from '/needletail.js'
+import { whoAmI } from './console/session.js'
 import { all, one, glow } from './page.js'
 
 for (const place of all('[data-node]')) place.textContent = location.host
@@ -11,45 +12,22 @@ if (location.port !== '6660') {
 
 // The record is gone an hour after the last visitor.
 const keptFor = '1h'
-const first = 454
 const state = { gate: 'B42', state: 'boarding' }
-let token, flight, startedAt
-
-// One account for this browser, so that a page that is opened again may change the same record.
-async function signIn() {
-  let me = JSON.parse(localStorage.getItem('demo'))
-  if (!me) {
-    const random = () => Array.from(crypto.getRandomValues(new Uint8Array(12)), (b) => b.toString(16).padStart(2, '0')).join('')
-    me = { name: `demo-${random().slice(0, 8)}`, secret: random() }
-  }
-  token = (await post(`/auth/${me.name}`, { secret: me.secret })).token
-  localStorage.setItem('demo', JSON.stringify(me))
-}
-
-// A flight that somebody else has written is theirs, so this page takes the next.
-async function takeFlight() {
-  for (let number = first; ; number++) {
-    flight = `LH${number}`
-    try {
-      return await write({})
-    } catch (error) {
-      if (error.status !== 401 || number === first + 20) throw error
-    }
-  }
-}
+const token = async () => (await whoAmI())?.token
+let key, startedAt
 
 function write(change) {
   Object.assign(state, change)
   startedAt = performance.now()
-  return put(`/flights/key/${flight}?ttl=${keptFor}`, state, { token })
+  return put(`/demo/key/${key}?ttl=${keptFor}`, state, { token })
 }
 
 function listen(card, path) {
-  watch(`/flights/subscribe/${flight}`, ({ value, initial }) => {
+  watch(`/demo/subscribe/${key}`, ({ value, initial }) => {
     const took = performance.now() - startedAt
     // What is drawn for one listener does not delay the next.
     if (value) requestAnimationFrame(() => show(card, path, value.value, initial ? '' : `${took.toFixed(1)} ms`))
-  })
+  }, { token })
 }
 
 function show(card, path, now, took) {
@@ -86,10 +64,12 @@ async function play() {
 }
 
 try {
-  await signIn()
-  await takeFlight()
-  one('#topic').textContent = `flights/${flight}`
-  for (const place of all('[data-flight]')) place.textContent = flight
+  // The demo makes no account. It writes as whoever uses the console, and each user has a record of their own.
+  const me = await whoAmI()
+  if (!me) throw { status: 401 }
+  key = me.name === 'admin' ? 'LH454' : `LH454-${me.name}`
+  await write({})
+  one('#topic').textContent = `demo/${key}`
   const paths = all('.fan path')
   all('.hear li').forEach((card, at) => listen(card, paths[at]))
   for (const name of ['gate', 'state']) {
@@ -113,6 +93,6 @@ try {
 
 function explain(error) {
   one('#about').textContent = error.status === 401 || error.status === 403
-    ? 'On this node only people with an account may write, so the demo rests. On a node of your own it plays.'
+    ? 'The demo writes a real record, so it rests until you sign in to the console with an account that may write.'
     : `The demo rests: ${error.message}`
 }

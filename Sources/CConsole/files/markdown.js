@@ -1,5 +1,8 @@
 // As much of Markdown as our own pages use: headings, paragraphs, lists, tables, code, links.
 
+// The name of a heading in an address.
+export const anchor = (text) => text.toLowerCase().replace(/[^\w\s-]/g, '').trim().replace(/\s/g, '-')
+
 export function* blocks(text) {
   const lines = text.split('\n')
   for (let at = 0; at < lines.length; at++) {
