@@ -61,15 +61,20 @@ class Browser:
         assert "error" not in answer, answer
         return answer["result"]
 
-    async def open(self, url, is_private=True):
-        """A page in a window that shares nothing with the others, or in another tab of the first window."""
+    async def open(self, url, is_private=True, first=()):
+        """A page in a window that shares nothing with the others, or in another tab of the first window.
+
+        `first` are calls of the protocol, each a name and parameters, that come before the page loads.
+        """
         context = await self.call("Target.createBrowserContext") if is_private else {}
         target = (await self.call("Target.createTarget", url="about:blank", **context))["targetId"]
         session = (await self.call(
             "Target.attachToTarget", targetId=target, flatten=True))["sessionId"]
-        page = Page(self, session)
+        page = Page(self, session, target)
         await self.call("Runtime.enable", session)
         await self.call("Log.enable", session)
+        for method, parameters in first:
+            await self.call(method, session, **parameters)
         await self.call("Page.navigate", session, url=url)
         await page.until("document.readyState === 'complete'")
         return page
@@ -91,8 +96,11 @@ class Browser:
 
 
 class Page:
-    def __init__(self, browser, session):
-        self.browser, self.session = browser, session
+    def __init__(self, browser, session, target):
+        self.browser, self.session, self.target = browser, session, target
+
+    async def close(self):
+        await self.browser.call("Target.closeTarget", targetId=self.target)
 
     async def run(self, script):
         result = await self.browser.call(

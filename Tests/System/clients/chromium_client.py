@@ -114,19 +114,25 @@ async def chromium_watches_a_key_on_the_page_in_the_binary(browser):
 
 
 async def chromium_plays_the_demo_of_the_landing_page(browser):
-    first, second = [await browser.open(f"http://{node.address}/") for _ in range(2)]
-    for page in [first, second]:
+    resting = await browser.open(f"http://{node.address}/")
+    await resting.until("document.querySelector('#about').textContent.includes('rests until you sign in')")
+    local = await asyncio.to_thread(Node, ADMIN_PASSWORD=None)
+    try:
+        page = await browser.open(f"http://{local.address}/")
         await page.until("!document.querySelector('#gates').disabled")
-        names = await page.run("document.querySelector('#topic').textContent")
-        assert names in ["flights/LH454", "flights/LH455"], names
         # A listener that connects after a click gets that write as its initial state, without a time.
         await page.until("""document.querySelector('#gates button:last-of-type').click(),
             [...document.querySelectorAll('.took')].every((place) => parseFloat(place.textContent) > 0)""")
         await page.until("""[...document.querySelectorAll('[data-gate]')].every(
             (place) => place.textContent === 'C16')""")
-        status, record = await asyncio.to_thread(node.ask, "GET", "/" + names.replace("/", "/key/"))
+        status, record = local.ask("GET", "/demo/key/LH454")
         assert status == 200 and record["value"]["gate"] == "C16" and "expires_at" in record, record
-    await first.shoot("landing")
+        admin = local.ask("POST", "/auth/admin", {})[1]["token"]
+        assert local.ask("GET", "/admin/users", None, admin)[1]["users"] == []
+        await page.shoot("landing")
+        await page.close()
+    finally:
+        local.remove()
 
 
 async def chromium_shows_the_status_board_in_two_windows(browser):

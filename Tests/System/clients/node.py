@@ -10,13 +10,17 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 import harness.node  # noqa: E402
 from harness.ports import free_port  # noqa: E402
 
+ADMIN = "the operator's"
+
 
 class Node(harness.node.Node):
     def __init__(self, *options, **environment):
+        """A variable that is None is left out."""
+        environment = {**os.environ, "ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_SIGNUP": "open", **environment}
         io, directory = os.environ.get("NEEDLETAIL_IO"), tempfile.mkdtemp(prefix="needletail-clients-")
         super().__init__(
             os.environ["NEEDLETAIL_BINARY"], directory, *(["--io", io] if io else []), *options, log=directory + "/log",
-            env={**os.environ, "ADMIN_PASSWORD": "the operator's", "NEEDLETAIL_SIGNUP": "open", **environment},
+            env={name: value for name, value in environment.items() if value is not None},
             port=free_port())
         self.address = f"{self.host}:{self.port}"
         self.wait_ready()

@@ -57,8 +57,8 @@ function people(signal) {
   const cursors = ['']
   let next
   const change = (method, name, body) => ask(method, `/admin/users/${name}`, body).then(load).catch(complain)
-  const list = table('Everybody with an account', ['Name', 'E-mail', 'Since', 'May sign in', '_Change'], (user) => [
-    rowHead(user.name), h('td.long', user.email), h('td', day(user.created_at)), h('td', user.is_active ? 'yes' : 'no'),
+  const list = table('Everybody with an account', ['Name', 'Since', 'May sign in', '_Change'], (user) => [
+    rowHead(user.name), h('td', day(user.created_at)), h('td', user.is_active ? 'yes' : 'no'),
     h('td.r', h('div.row.right', Object.assign(
       button(user.is_active ? 'Disable' : 'Enable', () => change('PATCH', user.name, { is_active: !user.is_active })),
       { ariaLabel: `${user.is_active ? 'Disable' : 'Enable'} ${user.name}` }),
@@ -74,7 +74,7 @@ function people(signal) {
 
   async function load() {
     const { users, cursor } = await get(`/admin/users?limit=${rowsMax}${cursors.at(-1) && `&cursor=${cursors.at(-1)}`}`)
-    list.show(users)
+    list.show(users.filter((user) => !user.is_deleted))
     next = cursor
     earlier.disabled = cursors.length === 1
     later.disabled = !cursor

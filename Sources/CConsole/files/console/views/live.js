@@ -12,8 +12,10 @@ export function show(place, { signal }) {
   const search = h('input.m', { type: 'search', placeholder: 'Name, topic or address', 'aria-label': 'Search the connections',
     spellcheck: 'false', oninput: draw })
   const list = table('Connections', ['Who', 'Listens to', 'Speaks', 'From', 'Node', '_End'],
-    ({ user, topics, protocol, address, node }) => [
-      rowHead(user ?? h('span.dim', 'no name')), h('td.m.long', topics.join(', ')), h('td', protocols[protocol] ?? protocol),
+    ({ user, topics, topic_count, protocol, address, node }) => [
+      rowHead(user ?? h('span.dim', 'no name')),
+      h('td.m.long', topics.join(', '), topic_count > topics.length && ` and ${number(topic_count - topics.length)} more`),
+      h('td', protocols[protocol] ?? protocol),
       h('td.m', address), h('td.m', node),
       h('td.r', guarded('End', address, 'Its client may connect again.', () =>
         ask('DELETE', `/admin/connections/${encodeURIComponent(address)}?node=${encodeURIComponent(node)}`).then(load).catch(complain))),
@@ -29,12 +31,13 @@ export function show(place, { signal }) {
 
   async function load() {
     const answer = await get('/admin/connections?all=1')
-    connections = answer.connections.map(({ user, topics, protocol, address, node }) => ({ user, topics, protocol, address, node }))
+    connections = answer.connections
       .sort((a, b) => !a.topics.length - !b.topics.length || (a.address < b.address ? -1 : 1))
     const listeners = connections.filter(({ topics }) => topics.length).length
     const total = Math.max(answer.count, connections.length), isCut = total > connections.length
     head.say(isCut ? `${count(total, 'connection')}.` : listeners === 1 ? 'One listens.' : listeners ? `${number(listeners)} listen.` : 'Nobody listens.',
-      isCut ? `The list has ${number(connections.length)} of them.` : `${count(total, 'connection')} in all, with those of this page.`)
+      answer.silent?.length ? `The connections of ${answer.silent.join(', ')} are missing, because no answer came.`
+        : isCut ? `The list has ${number(connections.length)} of them.` : `${count(total, 'connection')} in all, with those of this page.`)
     draw()
   }
   every(2000, signal, load)

@@ -1,0 +1,551 @@
+#!/usr/bin/env python3
+"""console.py [--long-tasks] [WORD…]: uses the console in Chromium. Words choose tests by their names.
+
+NEEDLETAIL_BINARY names the server. --long-tasks runs the two measurements instead, which need a quiet machine.
+Screenshots of the views are left in .build/clients.
+"""
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.parse
+
+import node as nodes
+from browser import ROOT, Browser
+from node import ADMIN, Node, name_of, report
+
+import cluster.nodes
+from harness.http1 import Link
+from harness.resp import Redis
+
+TASK_MS_MAX = 100
+PASSWORD = "correct horse"
+ATTACKS = [
+    "<script>window.owned=1</script>", "<img src=x onerror=window.owned=1>", "\"><svg onload=window.owned=1>",
+    "'><iframe srcdoc='<script>top.owned=1</script>'>", "</textarea></pre><marquee>", "javascript:window.owned=1",
+    "<a href=//evil.test>x</a>", "<style>@import'//evil.test'</style>", "&lt;b&gt;%3Cb%3E#?", "${window.owned=1}",
+    "__proto__", "constructor",
+]
+js = json.dumps
+
+
+class Console:
+    """A page, used as a person would: by what it shows, with real clicks and keys."""
+
+    def __init__(self, page):
+        self.page, self.run, self.until = page, page.run, page.until
+
+    def call(self, method, **parameters):
+        return self.page.browser.call(method, self.page.session, **parameters)
+
+    async def sees(self, text, where="body"):
+        await self.until(f"document.querySelector({js(where)})?.innerText.includes({js(text)})")
+
+    async def misses(self, text, where):
+        await self.until(f"document.querySelector({js(where)})?.innerText.includes({js(text)}) === false")
+
+    async def click(self, label, kind="button, a, [role=option] b"):
+        # It waits until nothing lies over the element.
+        await self.until(f"""{{
+            const found = [...document.querySelectorAll({js(kind)})].find((e) => e.checkVisibility() && !e.disabled
+                && [e.ariaLabel, e.textContent, e.firstChild?.textContent].includes({js(label)}))
+            found?.scrollIntoView({{ block: 'nearest', inline: 'nearest' }})
+            const box = found?.getBoundingClientRect()
+            window.spot = box && {{ x: box.x + box.width / 2, y: box.y + box.height / 2 }}
+            Boolean(found?.contains(document.elementFromPoint(spot.x, spot.y))) }}""")
+        spot = await self.run("spot")
+        for kind in ["mousePressed", "mouseReleased"]:
+            await self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **spot)
+
+    async def fill(self, field, text):
+        await self.until(f"{{ const e = document.querySelector({js(field)}); e?.focus(); e?.select(); e === document.activeElement }}")
+        await self.call("Input.insertText", text=text)
+
+    async def pick(self, field, value):
+        await self.until(f"""{{ const e = document.querySelector({js(field)})
+            if (e) e.value = {js(value)}
+            e?.dispatchEvent(new Event('change')) }}""")
+
+    async def press(self, key):
+        for kind in ["keyDown", "keyUp"]:
+            await self.call("Input.dispatchKeyEvent", type=kind, key=key)
+
+    async def go(self, place):
+        await self.run(f"location.hash = {js(place)}")
+
+    async def sign_up(self, name, email):
+        for field, text in {"email": email, "username": name, "password": PASSWORD}.items():
+            await self.fill(f"[name={field}]", text)
+        await self.click("Make the account")
+
+    async def look(self, width, scheme="light"):
+        await self.call("Emulation.setDeviceMetricsOverride", width=width, height=800, deviceScaleFactor=1, mobile=False)
+        await self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
+        await self.run("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
+
+    async def shoot(self, name):
+        """At each size the page fits its window, and each control has a name for screen readers."""
+        for width, scheme in [(390, "light"), (1280, "dark"), (1280, "light")]:
+            await self.look(width, scheme)
+            assert await self.run("document.documentElement.scrollWidth <= innerWidth"), f"{name} is wider than {width} px"
+            await self.page.shoot(f"console-{name}-{width}-{scheme}")
+        controls = {"button", "link", "textbox", "searchbox", "combobox", "listbox", "image"}
+        unnamed = [part["role"] for part in (await self.call("Accessibility.getFullAXTree"))["nodes"]
+                   if not part["ignored"] and part["role"]["value"] in controls and not part["name"]["value"]]
+        assert not unnamed, (name, unnamed)
+
+
+@contextlib.asynccontextmanager
+async def visit(browser, node, path, refusals=()):
+    """The page logs no error but the expected `refusals`, and asks no other host."""
+    browser.events.clear()
+    page = await browser.open(f"http://{node.address}{path}", first=[("Network.enable", {})])
+    try:
+        console = Console(page)
+        await console.look(1280)
+        yield console
+        errors = [error for error in browser.errors() if not any(f"status of {status} " in error for status in refusals)]
+        assert not errors, errors
+        asked = {urllib.parse.urlsplit(event["params"]["request"]["url"]).netloc
+                 for event in browser.events if event["method"] == "Network.requestWillBeSent"}
+        # The browser draws some controls with pictures that have no host.
+        assert asked - {""} == {node.address}, asked
+    finally:
+        await page.close()
+
+
+@contextlib.asynccontextmanager
+async def as_admin(browser, node, place, password=ADMIN, **more):
+    async with visit(browser, node, f"/login#{place}", **more) as console:
+        await console.fill("[name=who]", "admin")
+        await console.fill("[name=password]", password)
+        await console.click("Sign in")
+        await console.sees("Signed in as admin")
+        yield console
+
+
+def admin_token(node):
+    return node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+
+
+def redis_cli(node, *words):
+    return subprocess.run(["redis-cli", "-p", str(node.port), *words], env={**os.environ, "REDISCLI_AUTH": ADMIN},
+                          check=True, capture_output=True, text=True).stdout.strip()
+
+
+def curl(node, key, path, *words):
+    """The status."""
+    return int(subprocess.run(["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "-H", f"X-API-Key: {key}", *words,
+                               f"http://{node.address}{path}"], capture_output=True).stdout)
+
+
+def listen(node, path):
+    link = Link(node)
+    link.send(f"GET {path} HTTP/1.1\r\nHost: {node.address}\r\n\r\n".encode())
+    assert b" 200 " in link.line()
+    return link
+
+
+def wait_for_end(link):
+    with contextlib.closing(link), contextlib.suppress(ConnectionError):
+        while link.socket.recv(65536):
+            pass
+
+
+def fill_table(node, table, count):
+    token = admin_token(node)
+    for start in range(0, count, 1000):
+        batch = {f"key-{n:06}": {"to": "Lisbon", "gate": "B42", "bags": n} for n in range(start, min(count, start + 1000))}
+        assert node.ask("POST", f"/{table}/store", batch, token)[0] == 200
+
+
+async def a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it(browser, node):
+    async with visit(browser, node, "/signup") as console:
+        await console.shoot("signup")
+        await console.sign_up("ada", "ada@example.org")
+        await console.sees("Your space, ada.")
+        await console.misses("Admin", ".side nav")
+        await console.click("API keys")
+        await console.fill("[name=name]", "gate-displays")
+        await console.click("Make a key")
+        await console.sees("gate-displays", "table")
+        key = await console.run("document.querySelector('.note code').textContent")
+        await console.shoot("api-keys")
+        await console.click("Keys")
+        await console.sees("No keys yet")
+        await console.shoot("empty")
+        for text in ["Hello", "Good morning"]:
+            assert curl(node, key, "/v1/kv/rooms/7", "-X", "PUT", "-H", "Content-Type: text/x-note", "-d", text) == 200
+            await console.sees(text, ".grid")
+        await console.click("Edit")
+        await console.fill("textarea", "Good night")
+        await console.click("Save")
+        await console.sees("Good night", ".grid")
+        await console.click("Edit")
+        await console.until("document.querySelector('[name=type]')?.checkVisibility()")
+        assert await console.run("document.querySelector('[name=type]').value") == "text/x-note"
+        await console.click("Usage")
+        await console.sees("requests in 30 days.")
+        await console.shoot("usage")
+        await console.click("Overview")
+        await console.sees("Reads today")
+        await console.shoot("space")
+        await console.click("API keys")
+        await console.click("Revoke gate-displays")
+        assert await console.run("document.activeElement.textContent") == "Keep it"
+        await console.misses(key, "body")
+        await console.shoot("revoke")
+        await console.click("Revoke", ".end")
+        await console.sees("You have no API key yet.")
+        assert curl(node, key, "/v1/kv/rooms/7") == 401
+
+        old = await console.run("JSON.parse(localStorage.login)")
+        await console.run(f"localStorage.login = {js(js({**old, 'renewAt': 0}))}")
+        await console.click("Usage")
+        await console.until(f"JSON.parse(localStorage.login).token !== {js(old['token'])}")
+        await console.sees("requests in 30 days.")
+        await console.click("Sign out")
+        await console.sees("No account yet?")
+        assert node.ask("GET", "/apikeys", None, old["token"])[0] == 401
+
+
+async def a_stranger_is_sent_to_the_login_and_told_what_is_wrong(browser, node):
+    node.token("ada")
+    async with visit(browser, node, "/dashboard#usage", refusals=[400, 401, 403, 409]) as console:
+        await console.fill("[name=who]", "ada")
+        await console.fill("[name=password]", "not her password")
+        await console.click("Sign in")
+        await console.sees("don’t belong together")
+        await console.shoot("login")
+        await console.click("Make one")
+        await console.sign_up("ada", "ada@example.org")
+        await console.until("document.activeElement.name === 'username' && document.activeElement.ariaInvalid")
+
+
+async def the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
+    token = admin_token(node)
+    async with as_admin(browser, node, "overview", refusals=[412]) as console:
+        await console.sees("All is well.")
+        await console.sees("Listening. The next change appears here.")
+        for gate in ["B42", "B44"]:
+            redis_cli(node, "set", "gate", gate)
+        await console.sees("B42 → B44", ".changes")
+        await console.shoot("overview")
+        await console.click("default/gate")
+        await console.sees('"B44"', ".one pre")
+        for command in ["hset hash name ada", "rpush list first", "sadd set member", "zadd scores 7 ben"]:
+            redis_cli(node, *command.split())
+        with contextlib.closing(Redis(node)) as redis:
+            redis("AUTH", ADMIN)
+            redis("SET", "bytes", b"\xff\x00")
+            # Events of a long hash come without its value.
+            redis("HSET", "long", "count", "one", "padding", "x" * 5000)
+            await console.sees('"one"', ".grid")
+            redis("HSET", "long", "count", "two")
+        for text in ['{name:"ada"}', '["first"]', '["member"]', 'score:7', '2 B in base64', '"two"']:
+            await console.sees(text, ".grid")
+        await console.shoot("keys")
+
+        await console.click("New key")
+        await console.fill("[name=key]", "orders/7")
+        await console.fill("textarea", '{"id": 12345678901234567891,}')
+        await console.click("Save")
+        await console.sees("This is not JSON yet.")
+        await console.fill("textarea", '{"id": 12345678901234567891}')
+        await console.pick("[name=ttl]", "1h")
+        await console.click("Save")
+        await console.sees("12345678901234567891", ".one pre")
+        before = node.ask("GET", "/default/key/orders%2F7", None, token)[1]
+        await console.click("Edit")
+        await console.click("Save")
+        await console.sees("written again", ".events")
+        after = node.ask("GET", "/default/key/orders%2F7", None, token)[1]
+        assert after["value"] == {"id": 12345678901234567891} and abs(after["expires_at"] - before["expires_at"]) < 10_000, after
+
+        await console.click("Edit")
+        await console.fill("textarea", '"mine"')
+        redis_cli(node, "set", "orders/7", "theirs")
+        await console.click("Save")
+        await console.sees("Somebody changed this key")
+        assert redis_cli(node, "get", "orders/7") == "theirs"
+        await console.shoot("conflict")
+        await console.click("Write yours over it")
+        await console.sees('"mine"', ".grid")
+        await console.click("Delete")
+        await console.click("Delete", ".end")
+        await console.misses("orders/7", ".grid")
+        assert redis_cli(node, "exists", "orders/7") == "0"
+
+        await console.click("Pause")
+        redis_cli(node, "set", "gate", "C16")
+        await console.sees("Go on (1 new)")
+        await console.misses("C16", ".grid")
+        await console.click("Go on (1 new)")
+        await console.sees("C16", ".grid")
+
+
+async def the_keyboard_finds_a_key_among_thousands(browser, node):
+    fill_table(node, "flights", 12_000)
+    async with as_admin(browser, node, "keys") as console:
+        await console.sees("5,000 of 12,000 keys")
+        await console.run("document.querySelector('.grid').focus()")
+        await console.press("ArrowDown")
+        await console.sees('"bags": 1\n', ".one pre")
+        for loaded in ["10,000 of 12,000 keys", "12,000 keys.", "key-011999"]:
+            await console.press("End")
+            await console.until(f"/(^|\\n){loaded}/.test(document.querySelector('.list').innerText)")
+        assert await console.run("document.querySelectorAll('[role=option]').length") < 40
+        await console.press("/")
+        await console.call("Input.insertText", text="key-00777")
+        await console.sees("10 keys with key-00777 at the start.")
+        await console.press("ArrowDown")
+        await console.press("End")
+        await console.press("Enter")
+        await console.until("document.activeElement.textContent === 'flights/key-007779'")
+        await console.press("Escape")
+        await console.until("document.activeElement.role === 'listbox'")
+
+
+async def the_admin_closes_a_table_ends_a_connection_and_disables_a_user(browser, node):
+    ben = node.token("ben")
+    node.put("/flights/key/LH454", {"gate": "B42"}, ben)
+    link = listen(node, "/flights/subscribe/LH454")
+    async with as_admin(browser, node, "live") as console:
+        await console.sees("flights/LH454", "table")
+        await console.shoot("live")
+        await console.click("End %s:%d" % link.socket.getsockname())
+        await console.click("End", ".end")
+        await asyncio.to_thread(wait_for_end, link)
+        await console.sees("Nobody listens.")
+        await console.click("Admin")
+        await console.pick("[aria-label='flights: May read']", "admin")
+        assert node.ask("GET", "/flights/key/LH454")[0] == 200
+        await console.click("Save the rules of flights")
+        await console.sees("The new rules of flights hold now")
+        assert node.ask("GET", "/flights/key/LH454")[0] == 401
+        await console.click("Disable ben")
+        await console.sees("Enable")
+        assert node.ask("GET", "/apikeys", None, ben)[0] == 401
+        await console.shoot("admin")
+        await console.click("Delete ben")
+        await console.click("Delete", ".end")
+        await console.sees("Nobody has an account yet.")
+
+
+async def markup_in_keys_values_names_and_addresses_stays_text(browser, node):
+    async def is_text(console, texts, where):
+        for text in texts:
+            await console.until(f"document.querySelector({js(where)})?.textContent.includes({js(text)})")
+        assert not await console.run("""Boolean(window.owned || document.body.querySelector(
+            'script, iframe, marquee, style, main img, [onload], a[href*="//evil"], a[href^=javascript]'))""")
+
+    token = admin_token(node)
+    assert node.ask("POST", "/default/store", {text: {text: text} for text in ATTACKS}, token)[0] == 200
+    for text in ATTACKS:
+        assert node.ask("POST", "/apikeys", {"name": text}, token)[0] == 201
+    links = [listen(node, "/default/subscribe/" + urllib.parse.quote(text, safe="")) for text in ATTACKS]
+    async with as_admin(browser, node, "keys/default") as console:
+        await is_text(console, ATTACKS, ".grid")
+        for text in ATTACKS:
+            await console.click(text)
+            await is_text(console, [f"{js(text)}: {js(text)}", f"default/{text}"], ".one")
+        for place in ["api-keys", "live"]:
+            await console.go(place)
+            await console.until(f"document.querySelector('[aria-current=page]').hash === '#{place}'")
+            await is_text(console, ATTACKS, "table")
+        await console.go("overview")
+        await console.sees("Listening. The next change appears here.")
+        for text in ATTACKS:
+            redis_cli(node, "set", text, text)
+            await is_text(console, [f"default/{text}"], ".changes")
+        await console.go("keys/" + ATTACKS[1])
+        await is_text(console, ATTACKS, ".grid")
+    for link in links:
+        link.close()
+
+    # The node refuses most markup as a name or an address. What it takes is shown as it is.
+    for text in ATTACKS:
+        assert node.ask("POST", "/signup", {"email": "a@example.org", "username": f"{text}<", "password": PASSWORD})[0] == 400
+    emails = [email for number, text in enumerate([*ATTACKS, "&lt'onload='window.owned=1'"]) if node.ask(
+        "POST", "/signup", {"email": (email := f"{text}@example.org"), "username": f"user{number}", "password": PASSWORD},
+        token)[0] == 201]
+    assert emails
+    async with visit(browser, node, "/login") as console:
+        for email in emails:
+            await console.fill("[name=who]", email)
+            await console.fill("[name=password]", PASSWORD)
+            await console.click("Sign in")
+            await is_text(console, [email], ".who")
+            await console.click("Sign out")
+
+
+async def the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart(browser, _):
+    node = Node(ADMIN_PASSWORD=None)
+    try:
+        async with visit(browser, node, "/dashboard#keys") as console:
+            await console.sees("Local mode")
+            await console.sees("No keys yet")
+            with contextlib.closing(Redis(node)) as redis:
+                redis("SET", "gate", "B42")
+            await console.sees("B42", ".grid")
+            assert not list(browser.errors())
+            node.drain()
+            await console.sees("does not answer.", "#notice")
+            await console.sees("B42", ".grid")
+            await console.shoot("silent")
+            node.start()
+            node.wait_ready()
+            with contextlib.closing(Redis(node)) as redis:
+                redis("SET", "gate", "B44")
+            await console.sees("B44", ".grid")
+            await console.until("!document.querySelector('#notice').innerText")
+            # Chromium logs each request that a stopped node does not answer.
+            browser.events[:] = [event for event in browser.events if event["method"] != "Log.entryAdded"]
+    finally:
+        node.remove()
+
+
+async def the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(browser, _):
+    folder = tempfile.mkdtemp(prefix="needletail-console-")
+    command = [os.environ["NEEDLETAIL_BINARY"], "--engine", str(ENGINE)]
+    first, _, last = members = [cluster.nodes.Member(number, command, folder, False) for number in (1, 2, 3)]
+    try:
+        for member in members:
+            await asyncio.to_thread(member.start(None if member is first else first).wait_ready)
+        link = listen(last, "/flights/subscribe/LH454")
+        # While the nodes elect a leader, /ready is 503.
+        async with as_admin(browser, first, "cluster", cluster.nodes.ADMIN, refusals=[503]) as console:
+            await console.sees("All 3 nodes answer.")
+            await console.click("Live")
+            await console.click("End %s:%d" % link.socket.getsockname())
+            await console.click("End", ".end")
+            await asyncio.to_thread(wait_for_end, link)
+            await console.click("Cluster")
+            last.kill()
+            await console.sees("node3 has been silent for", "h1")
+            await console.sees("2 of 3", ".side nav")
+            await console.shoot("cluster")
+    finally:
+        for member in members:
+            member.kill()
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+async def the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_command(browser, node):
+    async with visit(browser, node, "/docs") as console:
+        await console.sees("Build an app")
+        await console.press("/")
+        await console.call("Input.insertText", text="slow readers")
+        await console.sees("Live updates: Slow readers", "#found li")
+        await console.shoot("docs-search")
+        await console.press("Enter")
+        await console.until("location.pathname + location.hash === '/docs/live-updates#slow-readers' && scrollY > 0")
+        await console.click("HTTP API")
+        await console.sees("The HTTP API", "h1")
+        await console.look(390)
+        assert await console.run("""[...document.querySelectorAll('.cmd code')].every((code) =>
+            code.clientHeight < 20 * code.textContent.split('\\n').length + 30)""")
+        await console.shoot("docs")
+
+
+async def longest_task(console, work):
+    """The browser reports tasks from 50 ms. A task of our own proves that it does."""
+    await console.run("""window.tasks = []
+        new PerformanceObserver((list) => tasks.push(...list.getEntries().map((task) => task.duration))).observe({ type: 'longtask' })
+        setTimeout(() => { for (const end = performance.now() + 60; performance.now() < end;); })""")
+    await console.until("tasks.splice(0).length")
+    what = await work()
+    tasks = await console.run("new Promise((done) => setTimeout(() => done(tasks), 500))")
+    print(f"{what}: " + (f"{len(tasks)} tasks of 50 ms or more, the longest {max(tasks):.0f} ms" if tasks else "no task took 50 ms"))
+    assert max(tasks, default=0) <= TASK_MS_MAX
+
+
+async def scrolling_through_100000_keys_blocks_the_page_for_no_100_ms(browser, node):
+    fill_table(node, "flights", 100_000)
+    async with as_admin(browser, node, "keys/flights") as console:
+        async def scroll():
+            for _ in range(3000):
+                if await console.run("""new Promise((done) => requestAnimationFrame(() => {
+                        const grid = document.querySelector('.grid')
+                        grid.scrollTop += 5000
+                        done(grid.textContent.includes('bags:99999')) }))"""):
+                    return "scrolling through 100,000 keys"
+            raise AssertionError("the last key never came")
+        await console.sees("of 100,000 keys")
+        await longest_task(console, scroll)
+
+
+async def watching_5000_changes_a_second_blocks_the_page_for_no_100_ms(browser, node):
+    fill_table(node, "default", 100_000)
+    rate, seconds, batch = 5000, 10, 100
+
+    def write():
+        # A third of the writes change the rows on the screen, a third others, and a third add keys among them.
+        with contextlib.closing(Redis(node)) as redis:
+            redis("AUTH", ADMIN)
+            start = time.monotonic()
+            for done in range(0, rate * seconds, batch):
+                time.sleep(max(0, start + done / rate - time.monotonic()))
+                redis.pipeline(*[("SET", [f"key-{n % 20:06}", f"key-{n:06}", f"key-{100 + n % 4000:06}-{n}"][n % 3], n)
+                                 for n in range(done, done + batch)])
+            redis("SET", "key-000000", "the last")
+            return rate * seconds / (time.monotonic() - start)
+
+    async with as_admin(browser, node, "keys/default") as console:
+        async def watch():
+            reached = await asyncio.to_thread(write)
+            await console.sees("the last", ".grid")
+            assert reached > rate * 0.98, f"the writer reached only {reached:.0f} changes a second"
+            return f"watching {reached:,.0f} changes a second"
+        await console.sees("of 100,000 keys")
+        await longest_task(console, watch)
+
+
+ENGINE = ROOT / ".build" / "engine" / "nats-server"
+TESTS = [
+    a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it,
+    a_stranger_is_sent_to_the_login_and_told_what_is_wrong,
+    the_admin_sees_what_redis_cli_changes_and_edits_keys,
+    the_keyboard_finds_a_key_among_thousands,
+    the_admin_closes_a_table_ends_a_connection_and_disables_a_user,
+    markup_in_keys_values_names_and_addresses_stays_text,
+    the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart,
+    the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed,
+    the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_command,
+]
+MEASUREMENTS = [
+    scrolling_through_100000_keys_blocks_the_page_for_no_100_ms,
+    watching_5000_changes_a_second_blocks_the_page_for_no_100_ms,
+]
+
+
+async def main(arguments):
+    words = [word for word in arguments if word != "--long-tasks"]
+    browser = await Browser().start()
+    try:
+        for test in TESTS if words == arguments else MEASUREMENTS:
+            if words and not any(word in test.__name__ for word in words):
+                continue
+            if "another_node" in test.__name__ and not ENGINE.exists():
+                print(f"skipped {name_of(test)}: ./dev engine fetches the engine")
+                continue
+            node = Node()
+            try:
+                await asyncio.wait_for(test(browser, node), 240)
+                report(name_of(test))
+            except Exception as error:
+                report(name_of(test), error)
+            finally:
+                node.remove()
+    finally:
+        browser.stop()
+
+
+if __name__ == "__main__":
+    asyncio.run(main(sys.argv[1:]))
+    sys.exit(nodes.failures > 0)
