@@ -1,6 +1,6 @@
 // Shows the pages of the project's `docs` folder, which are in the binary as they are: so they are always
 // those of the version that runs. Markdown becomes elements, never markup.
-import { element, one, copyable } from './page.js'
+import { element, one, copyable, wholeWords } from './page.js'
 import { anchor, blocks, inline } from './markdown.js'
 import { offerSearch } from './search.js'
 
@@ -17,7 +17,7 @@ function link(target) {
 }
 
 function code(text) {
-  const shown = element('div', 'cmd', element('code', '', text))
+  const shown = element('div', 'cmd', element('code', '', ...wholeWords(text)))
   shown.append(copyable(element('button', '', 'Copy')))
   return shown
 }
@@ -85,7 +85,9 @@ function shape(block) {
       return heading
     }
     // Transcripts and answers are to be read, all else to be copied.
-    case 'code': return /^(|console|json|text)$/.test(block.language) ? element('pre', 'out', block.text) : code(block.text)
+    case 'code':
+      if (block.language === 'json') return element('pre', 'out', block.text)
+      return /^(|console|text)$/.test(block.language) ? element('pre', 'out', ...wholeWords(block.text)) : code(block.text)
     case 'table': {
       const [head, ...rows] = block.rows
       const line = (cells, tag) => element('tr', '', ...cells.map((cell) => rich(tag, cell)))

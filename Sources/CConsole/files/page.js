@@ -11,6 +11,9 @@ export function element(tag, className, ...content) {
   return made
 }
 
+// A command's lines may wrap between its words, but never at a hyphen or a slash inside one.
+export const wholeWords = (text) => text.split(/(\s+)/).map((part, at) => at % 2 ? part : element('span', 'whole', part))
+
 // Starts the glow again, also where the last one has not faded yet.
 export function glow(lit) {
   lit.classList.remove('now')

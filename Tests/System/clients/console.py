@@ -293,6 +293,8 @@ async def the_keyboard_finds_a_key_among_thousands(browser, node):
     fill_table(node, "flights", 12_000)
     async with as_admin(browser, node, "keys") as console:
         await console.sees("5,000 of 12,000 keys")
+        await console.sees("bags:3", ".grid")
+        await console.shoot("list")
         await console.run("document.querySelector('.grid').focus()")
         await console.press("ArrowDown")
         await console.sees('"bags": 1\n', ".one pre")
@@ -448,8 +450,8 @@ async def the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_comman
         await console.click("HTTP API")
         await console.sees("The HTTP API", "h1")
         await console.look(390)
-        assert await console.run("""[...document.querySelectorAll('.cmd code')].every((code) =>
-            code.clientHeight < 20 * code.textContent.split('\\n').length + 30)""")
+        assert await console.run("""[...document.querySelectorAll('.cmd:not([hidden]) code')].every((code) =>
+            code.children.length && [...code.children].every((word) => word.offsetHeight < 24))""")
         await console.shoot("docs")
 
 

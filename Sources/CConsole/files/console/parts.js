@@ -1,5 +1,5 @@
 // The parts that views are made of. Strings become text, never markup.
-import { one, copyable } from '/assets/page.js'
+import { one, copyable, wholeWords } from '/assets/page.js'
 
 // h('button.main', { onclick }, 'Save'). The attributes are optional, and content that is false or null is left out.
 export function h(name, ...content) {
@@ -22,7 +22,7 @@ export function say(place, text) {
 }
 
 export const button = (label, onclick, look = '') => h(`button${look}`, { type: 'button', onclick }, label)
-export const command = (text) => h('div.cmd', h('code', text), copyable(button('Copy', false)))
+export const command = (text) => h('div.cmd', h('code', wholeWords(text)), copyable(button('Copy', false)))
 export const section = (title, ...content) => h('section.stack', h('h2', title), content)
 export const choice = (attributes, options) =>
   h('select', attributes, Object.entries(options).map(([label, value]) => h('option', { value }, label)))
@@ -96,11 +96,16 @@ export function table(label, columns, cells, empty = '') {
     h(name.startsWith('_') ? 'span.sr' : 'span', name.replace(/^_|>$/g, ''))))
   const made = h('div.scroll.wide', { tabindex: 0, role: 'region', 'aria-label': label },
     h('table', h('thead', h('tr', heads)), body))
+  // On a phone each cell has the name of its column beside it.
+  const row = (item) => h('tr', cells(item).map((cell, at) => {
+    if (at && !columns[at].startsWith('_')) cell.dataset.label = heads[at].textContent
+    return cell
+  }))
   let rows = new Map()
   made.show = (items) => {
     rows = new Map(items.map((item) => {
       const text = JSON.stringify(item)
-      return [text, rows.get(text) ?? h('tr', cells(item))]
+      return [text, rows.get(text) ?? row(item)]
     }))
     arrange(body, rows.size ? [...rows.values()] : [none])
   }
@@ -118,7 +123,7 @@ const chart = (label, width, look, shapes) => h(`svg.chart${look}`,
 export function lineChart(label, values, slots, look = '') {
   const max = Math.max(...values) || 1, start = slots - values.length
   const points = values.map((value, at) => `${start + at} ${(96 - 88 * value / max).toFixed(1)}`)
-  const d = `M${points.join('L')}`, dot = { d: `M${points.at(-1)}h.01` }
+  const d = `M${points.join('L')}`, dot = { d: `M${points.at(-1)}h.0001` }
   return chart(label, slots - 1, look, [h('path.base', { d: `M0 100H${slots - 1}` }), ...!values.length ? [] :
     [h('path.area', { d: `${d}V100H${start}z` }), h('path', { d }), h('path.dot', dot), h('path.dot', dot)]])
 }

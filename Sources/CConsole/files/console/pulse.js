@@ -65,8 +65,14 @@ export function nodeTrouble() {
       : 'That is no majority, so writes to strong tables are refused.'}`]
 }
 
-// The shared tables. Only the admin can list them, and only where this address has the admin's API.
-export const listTables = async () => pulse.isHidden ? [] : get('/admin/tables').then(({ tables }) => tables, (error) => {
-  if (error.status === 404) return []
-  throw error
-})
+// The shared tables, for the admin; null if this address does not have the admin's API.
+let hasTables = true
+export async function listTables() {
+  try {
+    if (hasTables) return (await get('/admin/tables')).tables
+  } catch (error) {
+    if (error.status !== 404) throw error
+    hasTables = false
+  }
+  return null
+}

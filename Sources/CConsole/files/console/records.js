@@ -11,6 +11,8 @@ const pageKeys = 5000
 // The list is one tall element, and browsers draw none above about 17 million pixels.
 const keysMax = 250_000
 const valuesMax = 2000
+// A hidden or paused page applies no changes. Beyond this many it forgets them, and loads the list again.
+const changesMax = 50_000
 const retryMs = 3000
 
 export function pathOf(table, key) {
@@ -83,12 +85,17 @@ export class Records {
   }
 
   #hear({ event, key, value: record }) {
+    if (!this.isOwn && this.#changes.size > changesMax) {
+      this.values.clear()
+      this.#start()
+    }
     const exists = event === 'Updated'
     this.#changes.set(key, exists)
     // A long collection comes without its value.
     if (exists && !(record && ('value' in record || record.too_long))) return this.#outdated.add(key)
     this.#outdated.delete(key)
-    this.values.set(key, exists ? record : null)
+    if (this.isOwn && !exists) this.values.delete(key)
+    else this.values.set(key, exists ? record : null)
   }
 
   // Brings the list up to date. `wanted` are the keys on the screen, and `lastShown` is the place of the lowest.

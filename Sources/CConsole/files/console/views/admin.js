@@ -44,7 +44,10 @@ function tableRules(signal) {
       .map(({ name, read, write, consistency }) => ({ name, read, write, consistency })))
   }
   async function load() {
-    tables = await listTables()
+    const listed = await listTables()
+    if (!listed) say(saved, 'This address does not have the admin’s API. The node serves it on its --operations listener.')
+    list.hidden = !listed
+    tables = listed ?? []
     draw()
   }
   search.hidden = true

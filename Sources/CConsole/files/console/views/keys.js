@@ -1,7 +1,7 @@
 // Tables, their keys as they change, and one key. Only the rows on the screen exist as elements.
 import { every } from '../api.js'
 import { arrange, button, command, h, say } from '../parts.js'
-import { listTables, pulse } from '../pulse.js'
+import { listTables } from '../pulse.js'
 import { Records, ownSpace, placeOf } from '../records.js'
 import { drawValue } from '../value.js'
 import { age, count, number } from '../words.js'
@@ -26,7 +26,7 @@ export function show(place, { me, signal, path: [named, key] }) {
   if (table) return showTable(place, me, signal, table, keyOf(key))
   // The admin begins in the first table.
   place.append(h('h1.sr', { tabindex: -1 }, 'Keys'))
-  listTables().catch(() => []).then(([first]) => signal.aborted || location.replace(addressOf(first?.name ?? 'default')))
+  listTables().catch(() => null).then((tables) => signal.aborted || location.replace(addressOf(tables?.[0]?.name ?? 'default')))
 }
 
 function tableList(me, signal, current) {
@@ -43,7 +43,7 @@ function tableList(me, signal, current) {
   }))
   draw(new Map())
   if (me.isAdmin) {
-    every(2000, signal, async () => draw(new Map((await listTables()).slice(0, tablesShown).map((t) => [t.name, t.keys]))))
+    every(2000, signal, async () => draw(new Map((await listTables() ?? []).slice(0, tablesShown).map((t) => [t.name, t.keys]))))
   }
   const onsubmit = (event) => {
     event.preventDefault()
@@ -109,7 +109,7 @@ function showTable(place, me, signal, table, chosen) {
     isPaused = false
     grid.scrollTop = 0
     records = new Records(table, prefix, searching.signal, {
-      exists: async () => !me.isAdmin || (await listTables()).some(({ name }) => name === table) || pulse.isHidden,
+      exists: async () => !me.isAdmin || ((await listTables())?.some(({ name }) => name === table) ?? true),
       onEvent(event, before) {
         if (event.initial) return
         missed++
@@ -188,7 +188,8 @@ function showTable(place, me, signal, table, chosen) {
       search.focus()
     } else if (event.key === 'Escape' && panel.contains(event.target) || event.key === 'ArrowDown' && event.target === search) back()
   }, { signal })
-  phone.addEventListener('change', () => cover(false), { signal })
+  panel.addEventListener('focusin', () => cover(true))
+  phone.addEventListener('change', () => cover(place.classList.contains('open')), { signal })
   signal.addEventListener('abort', () => {
     searching.abort()
     cover(false)

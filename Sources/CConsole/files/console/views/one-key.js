@@ -141,13 +141,16 @@ export function keyPanel(table, signal, { onBack, onSaved }) {
     why.hidden = !(edit.disabled = why.textContent !== '')
   }
 
+  let countedAt = 0
   const countListeners = async () => {
     const asked = key
+    if (Date.now() - countedAt < 3000) return
     if (table === ownSpace || !shown || /^\.\.?$/.test(key)) return
+    countedAt = Date.now()
     const answer = await get(`/${table}/subscribers/${encodeURIComponent(key)}`)
     if (asked === key) say(listeners, `${count(answer.count, 'listener')} on this node, with this page`)
   }
-  every(2000, signal, countListeners)
+  every(300, signal, countListeners)
 
   panel.create = () => openForm(undefined, { text: table === ownSpace ? '' : '{\n  \n}' })
   panel.focus = () => title.focus()
@@ -162,6 +165,7 @@ export function keyPanel(table, signal, { onBack, onSaved }) {
     if (isOther) {
       key = chosen
       events = []
+      countedAt = 0
       if (editing === 'old') editing = null
       say(listeners, '\u00a0')
       actions.replaceChildren(edit, copy, guarded('Delete', clip(nameOf() ?? '', 80), 'Its listeners are told at once.', remove))

@@ -61,7 +61,7 @@ function showNode(place, { signal }) {
   let topics, following
   signal.addEventListener('abort', () => following?.abort())
   every(3000, signal, async () => {
-    const names = new Set(['default', ...(await listTables()).slice(0, tablesFollowed).map(({ name }) => name)])
+    const names = new Set(['default', ...(await listTables() ?? []).slice(0, tablesFollowed).map(({ name }) => name)])
     const wanted = [...names].map((name) => `&topic=${name}/*`).join('')
     if (wanted === topics || signal.aborted) return
     topics = wanted
