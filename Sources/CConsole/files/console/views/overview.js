@@ -9,6 +9,8 @@ import { addressOf } from './keys.js'
 import { sums, usageChart } from './usage.js'
 
 const changesShown = 6
+// A change is told as a difference if its key is among this many that changed last.
+const changesKept = 100
 // The names of this many tables fit into the address of a stream.
 const tablesFollowed = 40
 
@@ -97,12 +99,12 @@ function justChanged(signal, space) {
     const name = space ? event.key : `${event.table}/${event.key}`, before = newest.get(name)?.event.value
     newest.delete(name)
     newest.set(name, { event, before, time: now() })
-    if (newest.size > changesShown) newest.delete(newest.keys().next().value)
+    if (newest.size > changesKept) newest.delete(newest.keys().next().value)
   }
   every(250, signal, () => {
     if (isPaused) return
     waiting.hidden = newest.size > 0
-    arrange(body, [...newest].reverse().map(([name, change]) => change.row ??= h('tr',
+    arrange(body, [...newest].slice(-changesShown).reverse().map(([name, change]) => change.row ??= h('tr',
       h('td.m', h('a', { href: addressOf(space ?? change.event.table, change.event.key) }, name)),
       h('td', h('span.now', describe(change.event, change.before))), h('td.r.dim.when', clock(change.time)))))
   })
