@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import types
 import urllib.parse
 
 import node as nodes
@@ -21,6 +22,7 @@ from node import ADMIN, Node, name_of, report
 
 import cluster.nodes
 from harness.http1 import Link
+from harness.ports import free_port
 from harness.resp import Redis
 
 TASK_MS_MAX = 100
@@ -412,6 +414,23 @@ async def the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart
         node.remove()
 
 
+async def with_an_operations_listener_the_console_works_there_and_says_so_on_the_main_one(browser, _):
+    operations = types.SimpleNamespace(address=f"127.0.0.1:{free_port()}")
+    node = Node("--operations", operations.address)
+    try:
+        redis_cli(node, "set", "gate", "B42")
+        async with as_admin(browser, operations, "overview") as console:
+            await console.sees("All is well.")
+            await console.click("Keys")
+            await console.sees("B42", ".grid")
+        async with as_admin(browser, node, "overview", refusals=[404]) as console:
+            await console.sees("This address has no metrics.")
+            await console.click("Keys")
+            await console.sees("B42", ".grid")
+    finally:
+        node.remove()
+
+
 async def the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(browser, _):
     folder = tempfile.mkdtemp(prefix="needletail-console-")
     command = [os.environ["NEEDLETAIL_BINARY"], "--engine", str(ENGINE)]
@@ -517,6 +536,7 @@ TESTS = [
     the_admin_closes_a_table_ends_a_connection_and_disables_a_user,
     markup_in_keys_values_names_and_addresses_stays_text,
     the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart,
+    with_an_operations_listener_the_console_works_there_and_says_so_on_the_main_one,
     the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed,
     the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_command,
 ]

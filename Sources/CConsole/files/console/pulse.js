@@ -49,7 +49,7 @@ export function startPulse() {
 }
 
 export const hidden = ['This address has no metrics.',
-  'The node serves them on its --operations listener, or a proxy hides them. Keys and live updates work here.']
+  'Open the console at the address of --operations, or past the proxy that hides them. Keys and live updates work here.']
 
 export const silentNodes = () => pulse.nodes.filter((node) => node.status === 'dead')
 
