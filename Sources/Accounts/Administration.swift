@@ -1,3 +1,4 @@
+import Machine
 import Storage
 public import Identity
 public import Keyspace

@@ -3,6 +3,7 @@ import HTTPAPI
 import Keyspace
 import Machine
 import Synchronization
+import Wire
 
 /// Who may create accounts without the admin.
 enum Signup { case open, local, closed }
