@@ -108,6 +108,8 @@ extension Shard {
         note.principal = unsafe principalName(session.pointee.credential.asker(atMs: turn.wallMs))
         if let request {
             note.method = "ws:\(request.operation.name)"
+        }
+        if let request, request.operation != .auth, request.operation != .ping {
             let parts = unsafe [Array(request.table), Array(request.key)].filter { !$0.isEmpty }
             note.path = RequestNote.shown(Array(parts.joined(separator: "/".utf8)))
         }
