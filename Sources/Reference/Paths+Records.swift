@@ -214,7 +214,7 @@ extension Paths {
                 method: "DELETE", name: "deleteRecords", title: "Delete by prefix",
                 text: """
                     Deletes the records that you may change, and leaves the others. Subscribers receive `Deleted` \
-                    for each. It is not one step: a key that is written meanwhile may stay. After an error, send it again.
+                    for each, unless they [read too slowly](live-updates.md). It is not one step: a key that is written meanwhile may stay. After an error, send it again.
                     """,
                 access: .owner,
                 parameters: [

@@ -48,6 +48,9 @@ struct PrefixCount: ShardJob {
 struct PrefixDeletion: ShardJob {
     /// Records examined in one step.
     private static let stepsMax = 64
+    /// Deleting is much faster than delivering. After this many events it waits for the delivery,
+    /// or the subscribers would lose them.
+    private static let eventsAheadMax = 256
     /// How long a transaction's lock or the disk may hold it up.
     private static let patienceMs: UInt64 = 30_000
 
@@ -65,6 +68,9 @@ struct PrefixDeletion: ShardJob {
     private var count = 0
     private var position: CommitPosition = 0
     private var waitsSinceMs: UInt64?
+    private var eventsAhead = 0
+    /// Set while it waits for the delivery; true when that is over.
+    private var isDelivered: Guarded<Bool>?
 
     init(_ walk: PrefixWalk, _ credential: Credential, needsSync: Bool) {
         self.walk = walk
@@ -73,12 +79,22 @@ struct PrefixDeletion: ShardJob {
     }
 
     mutating func step(on shard: inout Shard) -> JobStep<PrefixTally> {
-        if keys.isEmpty, walk.isAtEnd {
-            if shard.store.makeSafe(position) { return .done(PrefixTally(count: count)) }
+        if isDelivered?.withLock({ $0 }) == false { return .waits }
+        isDelivered = nil
+        let isAtEnd = keys.isEmpty && walk.isAtEnd
+        // Events leave only when their writes are safe.
+        if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.makeSafe(position) {
             if unsafe shard.store.journal?.pointee.trouble != nil {
                 return .done(PrefixTally(shard.store.journalRefusal))
             }
             return wait(at: shard.turn.nowMs, "The disk has not confirmed the deletions")
+        }
+        if isAtEnd { return .done(PrefixTally(count: count)) }
+        if eventsAhead >= Self.eventsAheadMax {
+            let flag = Guarded(false)
+            (isDelivered, eventsAhead, waitsSinceMs) = (flag, 0, nil)
+            shard.runOnAllShards(DeliveryPause()) { _, _ in flag.withLock { $0 = true } }
+            return .more
         }
         guard shard.turn.wallMs < credential.endsAtMs else { return .done(.expired) }
         if let refusal = shard.store.isStrong(walk.table)
@@ -111,10 +127,13 @@ struct PrefixDeletion: ShardJob {
         return .more
     }
 
-    private func delete(_ key: [UInt8], on shard: inout Shard) -> Outcome {
+    private mutating func delete(_ key: [UInt8], on shard: inout Shard) -> Outcome {
         unsafe key.withUnsafeBytes { key in
             let hash = unsafe shard.store.keyspace.hashing.hash(walk.table, key)
             if shard.hasLocks, shard.mustWait(hash) { return .later }
+            if unsafe shard.store.feed.interest.listeners(of: walk.table, hash, key) > 0 {
+                eventsAhead += 1
+            }
             return unsafe shard.runWork(
                 TableWork(
                     kind: .delete, asker: credential.asker, table: walk.table, hash: hash, key: key)
