@@ -50,6 +50,7 @@ extension Shard {
     // MARK: Keeping
 
     /// Sends the shard's counts to their records, when that is due.
+    @inline(__always)
     mutating func saveUsage() {
         guard let due = accounts.usageDueMs, turn.nowMs >= due, !isLoading else { return }
         let isMore = saveUsage(most: Self.savedPerTurn)
@@ -57,6 +58,7 @@ extension Shard {
     }
 
     /// Saves the counts of at most `most` users. Returns whether more may be left.
+    @inline(never)
     private mutating func saveUsage(most: Int) -> Bool {
         // The database's thread takes the counts by itself.
         guard accounts.database == nil else { return false }
