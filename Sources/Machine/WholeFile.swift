@@ -5,8 +5,12 @@ import Glibc
 public final class WholeFile {
     private let path: String
     private let fd: Int32
-    /// The name until `finish`.
+    /// The name just before the last one. The file has it from the start only where the file system
+    /// has no unnamed files, and only there does a killed process leave it behind.
     private var temporary: String?
+    private var isUnnamed = false
+    /// O_TMPFILE, which Glibc does not export.
+    private static let unnamed: Int32 = 0o20000000 | O_DIRECTORY
 
     public init(_ path: String) throws(SystemError) {
         self.path = path == "-" ? "stdout" : path
@@ -18,13 +22,28 @@ public final class WholeFile {
                 || path.hasPrefix("/dev/") && !path.hasPrefix("/dev/shm/")
         {
             fd = unsafe open(path, O_WRONLY | O_CLOEXEC)
+        } else if unsafe lstat(path, &status) == 0, status.st_mode & S_IFMT == S_IFLNK {
+            throw SystemError(
+                "create \(path)", EEXIST,
+                hint: "it is a symbolic link; give the file that it points to, or - for stdout")
         } else {
             let name = "\(path).\(getpid()).partial"
             unsafe unlink(name)
-            fd = unsafe open(name, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
+            var file: Int32 = -1
+            if unsafe access("/proc/self/fd", F_OK) == 0 {
+                file = unsafe open(
+                    Self.folder(of: path), Self.unnamed | O_WRONLY | O_CLOEXEC, 0o600)
+            }
+            isUnnamed = file >= 0
+            if file < 0 { file = unsafe open(name, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600) }
+            fd = file
             temporary = name
         }
         guard fd >= 0 else { throw SystemError("create \(path)", errno) }
+    }
+
+    public static func folder(of path: String) -> String {
+        path.lastIndex(of: "/").map { String(path[...$0]) } ?? "."
     }
 
     deinit {
@@ -47,9 +66,14 @@ public final class WholeFile {
         // A pipe cannot be synced.
         guard fsync(fd) == 0 || errno == EINVAL else { throw SystemError("sync \(path)", errno) }
         guard let name = temporary else { return }
+        if isUnnamed,
+            unsafe linkat(AT_FDCWD, "/proc/self/fd/\(fd)", AT_FDCWD, name, AT_SYMLINK_FOLLOW) != 0
+        {
+            throw SystemError("link \(name)", errno)
+        }
         guard unsafe rename(name, path) == 0 else { throw SystemError("rename \(name)", errno) }
         temporary = nil
-        let folder = path.lastIndex(of: "/").map { String(path[...$0]) } ?? "."
+        let folder = Self.folder(of: path)
         let directory = unsafe open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC)
         defer { close(directory) }
         guard directory >= 0, fsync(directory) == 0 else {

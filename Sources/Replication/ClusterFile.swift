@@ -22,7 +22,7 @@ public struct ClusterFile: Equatable, Sendable {
     /// The number of the last run that took part in the cluster.
     var epoch: UInt32 = 0
     /// The first full copy of the records has not arrived yet.
-    var isNew = false
+    public internal(set) var isNew = false
     var owesRelay = false
     /// The last local change that is on the disk.
     var last = Mark(0, 0)
@@ -40,13 +40,13 @@ public struct ClusterFile: Equatable, Sendable {
     var agreedSequence: UInt64 = 0
     var agreedStamp = Stamp(rawValue: 0)
     /// Members were removed by force, and this node may still lack records of the other survivors.
-    var isRegrouping = false
+    public internal(set) var isRegrouping = false
     /// The cluster's options. Records of CONFIG SET override them.
     public var rules: [String] = []
     /// Identifies the directory's lock file, and so shows a copy of the directory. Empty: not known.
     var lock = ""
     /// Why this directory must not start again, and the cure; empty if it may.
-    var refusal = ""
+    public internal(set) var refusal = ""
     /// The node is the last survivor and runs as a single node. It keeps the key and the options,
     /// and tells former members of their removal.
     var isAlone = false

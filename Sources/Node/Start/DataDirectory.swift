@@ -16,7 +16,7 @@ import Machine
     static func open(_ path: String, nodeID wanted: String?) throws(SystemError) -> DataDirectory {
         try makeDirectories(path)
         let lockPath = path + "/lock"
-        let lockFD = unsafe Glibc.open(lockPath, O_RDWR | O_CREAT | O_CLOEXEC, 0o600)
+        let lockFD = unsafe Glibc.open(lockPath, O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0o600)
         guard lockFD >= 0 else {
             throw SystemError(
                 "open \(lockPath)", errno,

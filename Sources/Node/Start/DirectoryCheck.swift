@@ -79,7 +79,12 @@ public enum DirectoryCheck {
 
     private static func open(_ directory: String) throws(CheckRefusal) -> Int32 {
         let fd = unsafe Glibc.open(directory, O_RDONLY | O_DIRECTORY | O_CLOEXEC)
-        guard fd >= 0 else { throw CheckRefusal("\(SystemError("open \(directory)", errno))") }
+        guard fd >= 0 else {
+            let code = errno
+            let hint = "; check reads a node's directory, and needletail restore checks a backup"
+            throw CheckRefusal(
+                "\(SystemError("open \(directory)", code))\(code == ENOTDIR ? hint : "")")
+        }
         return fd
     }
 

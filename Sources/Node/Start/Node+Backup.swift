@@ -17,6 +17,7 @@ extension Node {
             if request.destination == "-", isatty(1) == 1 {
                 throw LoadFailure("backup: stdout is a terminal; give a file or a pipe")
             }
+            if request.destination != "-" { try requireOutsideNodes(request.destination) }
             switch request.source {
             case .directory(let path): try backUp(directory: path, to: request.destination)
             case .node(let address, let isSecure):
@@ -47,8 +48,32 @@ extension Node {
                 if let piece { try target.add(piece) }
             }
             try target.finish()
+            if try RestoredOptions.read(FileDisk(directory: directory.fd), in: path).isEmpty {
+                complain(
+                    "this backup has no options: give flags such as --table-read again, or their defaults apply"
+                )
+            }
             print("restored: start a node with --dir \(directory.path)")
+            print("users must log in again, unless the node gets the same JWT_SECRET as before")
             return 0
+        }
+    }
+
+    /// A backup there could replace a file of the node, and would be lost with the directory.
+    private static func requireOutsideNodes(_ destination: String) throws(LoadFailure) {
+        // Creating the file reports a folder that is missing.
+        guard let real = unsafe realpath(WholeFile.folder(of: destination), nil) else { return }
+        defer { unsafe free(real) }
+        var folder = ""
+        for part in unsafe String(cString: real).split(separator: "/") {
+            folder += "/\(part)"
+            if unsafe access("\(folder)/lock", F_OK) == 0,
+                unsafe access("\(folder)/\(FileNames.manifest)", F_OK) == 0
+            {
+                throw LoadFailure(
+                    "backup: \(destination) is inside the node's directory \(folder); give a file outside it"
+                )
+            }
         }
     }
 
@@ -72,13 +97,29 @@ extension Node {
 
     private static func backUp(directory path: String, to destination: String) throws(LoadFailure) {
         guard unsafe access("\(path)/\(FileNames.manifest)", F_OK) == 0 else {
+            if errno == ENOENT, path.contains(":"), !path.contains("/") {
+                // The word is not repeated, because it may hold a password.
+                throw LoadFailure(
+                    "backup: a node's address needs http:// or https://, as in http://127.0.0.1:6660"
+                )
+            }
             let hint = "give the directory of a stopped node, or a URL with http:// or https://"
             throw LoadFailure(
                 "\(SystemError("open \(path)/\(FileNames.manifest)", errno, hint: hint))")
         }
         let directory = try lock(path, whenTaken: "a node runs there: give its URL, and --dir")
         let disk = FileDisk(directory: directory.fd)
-        let saved = try system { () throws(SystemError) in try ClusterFile.read(path)?.rules }
+        let member = try system { () throws(SystemError) in try ClusterFile.read(path) }
+        if let member, member.isNew || member.isRegrouping {
+            throw LoadFailure(
+                "\(path): this member has not received all records of its cluster yet; "
+                    + "back up another member, or start this one and let it catch up")
+        }
+        if let refusal = member?.refusal, !refusal.isEmpty {
+            complain(
+                "this backup may be out of date, because no node starts in \(path): \(refusal)")
+        }
+        let saved = member?.rules
         let rules = try RestoredOptions.read(disk, in: path)
         let writer: BackupWriter
         do throws(JournalFailure) {
@@ -159,10 +200,13 @@ extension Node {
 
     private static func save(to destination: String, _ input: Input) throws(LoadFailure) {
         let output = try system { () throws(SystemError) in try WholeFile(destination) }
+        var size = 0
         try follow("the backup", input) { bytes, _ throws(LoadFailure) in
+            size += bytes.count
             try system { () throws(SystemError) in try output.write(bytes) }
         }
         try system { () throws(SystemError) in try output.finish() }
+        complain("backed up \(size) bytes to \(destination == "-" ? "stdout" : destination)")
     }
 
     private static func system<Answer, Failure: Error>(

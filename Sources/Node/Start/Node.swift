@@ -106,7 +106,9 @@ public enum Node {
         var settings = shardSettings(configuration, connectionsMax: connectionsMax)
         settings.listenerIsLoopback = listener.address.isLoopback
         settings.respListenerIsLoopback = respListener?.address.isLoopback ?? false
-        settings.operationsListenerIsLoopback = operationsListener?.address.isLoopback ?? false
+        // Beside a public listener, a proxy or a tunnel usually leads to this one.
+        settings.operationsListenerIsLoopback =
+            settings.listenerIsLoopback && operationsListener?.address.isLoopback == true
         settings.hasOperationsListener = operationsListener != nil
         settings.logsRefusals = configuration.logLevel == .debug
         settings.hasAdmin = configuration.adminPassword != nil

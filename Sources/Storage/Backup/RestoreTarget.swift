@@ -24,6 +24,14 @@ public final class RestoreTarget {
         if let name = names.first(where: { ![folder, "lock", "lost+found"].contains($0) }) {
             throw LoadFailure("\(directory) is not empty (it has \(name)); give a new directory")
         }
+        for name in ["lock", folder, "\(folder)/\(FileNames.logs)"] {
+            var status = stat()
+            if unsafe lstat("\(directory)/\(name)", &status) == 0,
+                status.st_mode & S_IFMT == S_IFLNK
+            {
+                throw LoadFailure("\(directory)/\(name) is a symbolic link; give a new directory")
+            }
+        }
     }
 
     /// The caller holds the directory's lock.
