@@ -79,9 +79,11 @@ class Browser:
         await page.until("document.readyState === 'complete'")
         return page
 
-    def errors(self):
+    def errors(self, page=None):
         """What went wrong in pages: thrown and not caught, refused by a policy, or not loaded."""
         for event in self.events:
+            if page and event.get("sessionId") != page.session:
+                continue
             said = event.get("params", {})
             if event["method"] == "Runtime.exceptionThrown":
                 details = said["exceptionDetails"]

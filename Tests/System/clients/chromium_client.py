@@ -127,7 +127,7 @@ async def chromium_plays_the_demo_of_the_landing_page(browser):
             (place) => place.textContent === 'C16')""")
         status, record = local.ask("GET", "/demo/key/LH454")
         assert status == 200 and record["value"]["gate"] == "C16" and "expires_at" in record, record
-        admin = local.ask("POST", "/auth/admin", {})[1]["token"]
+        admin = await page.run("import('/assets/console/session.js').then(async ({ whoAmI }) => (await whoAmI()).token)")
         assert local.ask("GET", "/admin/users", None, admin)[1]["users"] == []
         await page.shoot("landing")
         await page.close()

@@ -21,6 +21,8 @@ from browser import ROOT, Browser
 from node import ADMIN, Node, name_of, report
 
 import cluster.nodes
+import harness.node
+from harness import until
 from harness.http1 import Link
 from harness.ports import free_port
 from harness.resp import Redis
@@ -105,18 +107,20 @@ class Console:
 @contextlib.asynccontextmanager
 async def visit(browser, node, path, refusals=()):
     """The page logs no error but the expected `refusals`, and asks no other host."""
-    browser.events.clear()
     page = await browser.open(f"http://{node.address}{path}", first=[("Network.enable", {})])
     try:
         console = Console(page)
         await console.look(1280)
         yield console
-        errors = [error for error in browser.errors() if not any(f"status of {status} " in error for status in refusals)]
+        errors = [error for error in browser.errors(page) if not any(f"status of {status} " in error for status in refusals)]
         assert not errors, errors
         asked = {urllib.parse.urlsplit(event["params"]["request"]["url"]).netloc
-                 for event in browser.events if event["method"] == "Network.requestWillBeSent"}
+                 for event in browser.events
+                 if event["method"] == "Network.requestWillBeSent" and event["sessionId"] == page.session}
         # The browser draws some controls with pictures that have no host.
         assert asked - {""} == {node.address}, asked
+    except AssertionError as failure:
+        raise AssertionError(f"{failure}\nthe page logged: {list(browser.errors(page))}") from failure
     finally:
         await page.close()
 
@@ -313,6 +317,9 @@ async def the_keyboard_finds_a_key_among_thousands(browser, node):
         await console.until("document.activeElement.textContent === 'flights/key-007779'")
         await console.press("Escape")
         await console.until("document.activeElement.role === 'listbox'")
+        await console.fill(".tables input", "belts")
+        await console.call("Input.dispatchKeyEvent", type="keyDown", key="Enter", text="\r")
+        await console.sees("No keys yet")
 
 
 async def the_admin_closes_a_table_ends_a_connection_and_disables_a_user(browser, node):
@@ -397,7 +404,7 @@ async def the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart
             with contextlib.closing(Redis(node)) as redis:
                 redis("SET", "gate", "B42")
             await console.sees("B42", ".grid")
-            assert not list(browser.errors())
+            assert not list(browser.errors(console.page))
             node.drain()
             await console.sees("does not answer.", "#notice")
             await console.sees("B42", ".grid")
@@ -416,9 +423,13 @@ async def the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart
 
 async def with_an_operations_listener_the_console_works_there_and_says_so_on_the_main_one(browser, _):
     operations = types.SimpleNamespace(address=f"127.0.0.1:{free_port()}")
-    node = Node("--operations", operations.address)
+    folder = tempfile.mkdtemp(prefix="needletail-console-")
+    node = harness.node.Node(os.environ["NEEDLETAIL_BINARY"], folder, "--operations", operations.address,
+                             env={"ADMIN_PASSWORD": ADMIN}, log=folder + "/log", port=free_port())
+    node.address = f"{node.host}:{node.port}"
     try:
-        redis_cli(node, "set", "gate", "B42")
+        node.wait_listening()
+        until(lambda: redis_cli(node, "set", "gate", "B42") == "OK", "the node takes no writes", node)
         async with as_admin(browser, operations, "overview") as console:
             await console.sees("All is well.")
             await console.click("Keys")
@@ -428,7 +439,8 @@ async def with_an_operations_listener_the_console_works_there_and_says_so_on_the
             await console.click("Keys")
             await console.sees("B42", ".grid")
     finally:
-        node.remove()
+        node.kill()
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 async def the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(browser, _):

@@ -14,9 +14,11 @@ const exact = (_, value, context) =>
   typeof value === 'number' && context?.source.length > 15 ? JSON.rawJSON(context.source) : value
 export const parse = (text) => JSON.parse(text, /\d{16}/.test(text) ? exact : undefined)
 
-export function toLogin() {
+let isLeaving = false
+export function toLogin(place = location.hash) {
   forget()
-  location.replace(`/login${location.hash}`)
+  if (!isLeaving) location.replace(`/login${place}`)
+  isLeaving = true
   return new Promise(() => {})
 }
 

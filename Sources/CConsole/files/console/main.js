@@ -4,7 +4,7 @@ import { one } from '/assets/page.js'
 import { ask, complain, pause, toLogin } from './api.js'
 import { button, h, notice, say } from './parts.js'
 import { onPulse, pulse, silentNodes, startPulse } from './pulse.js'
-import { forget, whoAmI } from './session.js'
+import { whoAmI } from './session.js'
 import { number } from './words.js'
 import * as admin from './views/admin.js'
 import * as apiKeys from './views/api-keys.js'
@@ -41,9 +41,9 @@ function livingNodes() {
 }
 
 async function signOut() {
+  leaving.abort()
   await ask('POST', '/logout', {}).catch(complain)
-  forget()
-  location.assign('/login')
+  toLogin('')
 }
 
 let leaving

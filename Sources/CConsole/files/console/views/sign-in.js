@@ -24,6 +24,9 @@ function refuse({ status, message }) {
   field.select()
 }
 
+// Until this script runs, the browser would send the form by itself.
+one('button').disabled = false
+
 let isBusy = false
 form.addEventListener('submit', async (event) => {
   event.preventDefault()

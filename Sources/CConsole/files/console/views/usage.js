@@ -25,7 +25,7 @@ export function usageChart(period, usage) {
 }
 
 export const sums = (used, when = '') => [
-  figure(`Reads${when}`, number(used.reads)), figure(`Writes and deletes${when}`, number(used.writes + used.deletes)),
+  figure(`Reads${when}`, number(used.reads)), figure(`Changes${when}`, number(used.writes + used.deletes)),
   figure(`Received${when}`, bytes(used.bytes_in)), figure(`Sent${when}`, bytes(used.bytes_out)),
 ]
 
