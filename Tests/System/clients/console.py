@@ -67,7 +67,10 @@ class Console:
             await self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **spot)
 
     async def fill(self, field, text):
-        await self.until(f"{{ const e = document.querySelector({js(field)}); e?.focus(); e?.select(); e === document.activeElement }}")
+        await self.until(f"""{{ const e = document.querySelector({js(field)})
+            e?.focus()
+            e?.select()
+            document.readyState === 'complete' && e && e === document.activeElement }}""")
         await self.call("Input.insertText", text=text)
 
     async def pick(self, field, value):
