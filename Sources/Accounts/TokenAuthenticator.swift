@@ -164,6 +164,14 @@ public struct TokenAuthenticator: ~Copyable {
     /// The revocations since the last call.
     public mutating func takeEnds() -> EarlyEnds { shared.ends.takeNew(since: &endsTaken) }
 
+    /// Where long work that has no connection begins to follow the revocations.
+    public var endsSoFar: Int { shared.ends.changes }
+
+    /// The revocations since `seen`, if there are any. Advances `seen`.
+    public func ends(since seen: inout Int) -> EarlyEnds? {
+        shared.ends.changes == seen ? nil : shared.ends.takeNew(since: &seen)
+    }
+
     @inline(never)
     private mutating func forgetEnded() {
         let ends = shared.ends.takeNew(since: &endsSeen)

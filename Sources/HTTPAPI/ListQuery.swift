@@ -16,7 +16,7 @@ public struct ListQuery {
 
     /// Decoded; empty for all keys.
     public var prefix = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-    /// The query has the parameter, even if it is empty.
+    /// The query has `prefix=`, even with nothing after it. A bare `prefix` does not count.
     public private(set) var hasPrefix = false
     public var limit = unlimited
     /// The last key of the page before; empty for the first page.
@@ -40,6 +40,7 @@ public struct ListQuery {
         var writer = unsafe ByteWriter(scratch, capacity: scratchBytes)
         var items = items
         var query = ListQuery()
+        var namesPrefix = false
         var hasLimit = false
         var hasCursor = false
         while let item = unsafe items.next(in: bytes.bytes) {
@@ -47,8 +48,9 @@ public struct ListQuery {
             let raw = unsafe UnsafeRawBufferPointer(
                 rebasing: bytes[Int(item.value.start)..<Int(item.value.end)])
             if QueryName.isNamed(name, "prefix") {
-                if query.hasPrefix { return .malformed("prefix is given more than once") }
-                query.hasPrefix = true
+                if namesPrefix { return .malformed("prefix is given more than once") }
+                namesPrefix = true
+                query.hasPrefix = item.hasValue
                 guard let prefix = unsafe decode(raw, bytesMax: Key.bytesMax, &writer) else {
                     return .malformed("prefix is at most 1024 bytes, percent-encoded")
                 }

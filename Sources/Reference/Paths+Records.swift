@@ -213,7 +213,7 @@ extension Paths {
             Operation(
                 method: "DELETE", name: "deleteRecords", title: "Delete by prefix",
                 text: """
-                    Deletes the records that you may change, and leaves the others. Subscribers receive `Deleted` \
+                    Deletes the records that you may both read and change, and leaves the others. Subscribers receive `Deleted` \
                     for each, unless they [read too slowly](live-updates.md). It is not one step: a key that is written meanwhile may stay. After an error, send it again.
                     """,
                 access: .owner,
@@ -230,7 +230,11 @@ extension Paths {
                         schema:
                             #"{"type":"object","required":["deleted"],"properties":{"deleted":{"type":"integer"}}}"#
                     ),
-                    .badRequest, .error(401, "No token, or one that has expired."),
+                    .badRequest,
+                    .error(
+                        401,
+                        "No token, or one that has expired or was revoked, even during the request."
+                    ),
                     .error(403, "You may change no key with this prefix."),
                     .error(409, "In a cluster: the table is strong. Delete its keys one by one."),
                 ],

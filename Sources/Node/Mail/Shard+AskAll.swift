@@ -40,7 +40,8 @@ enum JobStep<Answer> {
 }
 
 extension Shard {
-    /// From this time after the start of a turn, a job does only one step in it.
+    /// From this time after the start of a turn, a job does only one step in it. It is also the
+    /// time that all postponed work of a turn shares.
     private static var jobsNs: UInt64 { 500_000 }
 
     /// Runs `ask` on every shard, and then `then` on this one, with the answers in the order of the
@@ -89,7 +90,14 @@ extension Shard {
     private mutating func runPostponed() {
         let steps = mail.postponed
         mail.postponed = []
-        for step in steps { step(&self) }
+        let startNs = Clock.monotonicNs()
+        var waiting = steps[...]
+        while let step = waiting.popFirst() {
+            step(&self)
+            if Clock.monotonicNs() &- startNs >= Self.jobsNs { break }
+        }
+        // Work that did not run goes first in the next turn.
+        mail.postponed.insert(contentsOf: waiting, at: 0)
     }
 
     /// The last shard to answer returns the survey to the asker.

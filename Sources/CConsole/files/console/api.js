@@ -29,7 +29,10 @@ export async function send(method, path, { body, headers, signal = AbortSignal.t
   try {
     const me = await whoAmI() ?? await toLogin()
     // Another tab has signed in as somebody else.
-    if ((user ??= me.name) !== me.name) location.reload()
+    if ((user ??= me.name) !== me.name) {
+      location.reload()
+      await new Promise(() => {})
+    }
     const type = body !== undefined && { 'Content-Type': 'application/json' }
     headers = { Authorization: `Bearer ${me.token}`, ...type, ...headers }
     answer = await fetch(path, { method, body, headers, signal, cache: 'no-store' })

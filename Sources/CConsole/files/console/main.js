@@ -1,7 +1,7 @@
 // The frame of the console: the navigation, and the view that the address names, as in /dashboard#keys/flights.
 // A view exports `show(place, { me, signal, path })`. The signal ends its requests when the user leaves it.
 import { one } from '/assets/page.js'
-import { ask, complain, pause, toLogin } from './api.js'
+import { ask, pause, toLogin } from './api.js'
 import { button, h, notice, say } from './parts.js'
 import { onPulse, pulse, silentNodes, startPulse } from './pulse.js'
 import { whoAmI } from './session.js'
@@ -42,7 +42,12 @@ function livingNodes() {
 
 async function signOut() {
   leaving.abort()
-  await ask('POST', '/logout', {}).catch(complain)
+  try {
+    await ask('POST', '/logout', {})
+  } catch (error) {
+    open()
+    return notice('refused', 'You are still signed in.', `${error.message}. Try again.`)
+  }
   toLogin('')
 }
 

@@ -43,8 +43,8 @@ struct PrefixCount: ShardJob {
     }
 }
 
-/// Deletes one shard's records that a client may change, each as its own `DELETE` would. It is done
-/// when the last deletion is as durable as the node promises.
+/// Deletes one shard's records that a client may both read and change, each as its own `DELETE`
+/// would. It is done when the last deletion is as durable as the node promises.
 struct PrefixDeletion: ShardJob {
     /// Records examined in one step.
     private static let stepsMax = 64
@@ -62,6 +62,8 @@ struct PrefixDeletion: ShardJob {
 
     private var walk: PrefixWalk
     private let credential: Credential
+    /// How many revocations are known not to concern the credential.
+    private var endsSeen: Int
     private let needsSync: Bool
     /// Keys that were found and are not deleted yet.
     private var keys: ArraySlice<[UInt8]> = []
@@ -72,9 +74,10 @@ struct PrefixDeletion: ShardJob {
     /// Set while it waits for the delivery; true when that is over.
     private var isDelivered: Guarded<Bool>?
 
-    init(_ walk: PrefixWalk, _ credential: Credential, needsSync: Bool) {
+    init(_ walk: PrefixWalk, _ credential: Credential, endsSeen: Int, needsSync: Bool) {
         self.walk = walk
         self.credential = credential
+        self.endsSeen = endsSeen
         self.needsSync = needsSync
     }
 
@@ -97,16 +100,22 @@ struct PrefixDeletion: ShardJob {
             return .more
         }
         guard shard.turn.wallMs < credential.endsAtMs else { return .done(.expired) }
+        if let ends = shard.accounts.authenticator.ends(since: &endsSeen),
+            credential.isEnded(by: ends, shard.store.owners)
+        {
+            return .done(PrefixTally(.error(.unauthorized, "The login ended during the request")))
+        }
         if let refusal = shard.store.isStrong(walk.table)
             ? Self.notInStrongTable : shard.writeRefusal
         {
             return .done(PrefixTally(refusal))
         }
         if keys.isEmpty {
-            let access = shard.store.writing(walk.table, credential.asker)
+            let reading = shard.store.reading(walk.table, credential.asker)
+            let writing = shard.store.writing(walk.table, credential.asker)
             var found: [[UInt8]] = []
             walk.advance(in: &shard.store, steps: Self.stepsMax) {
-                if access.covers($0) { found.append(unsafe Array($0.key)) }
+                if reading.covers($0), writing.covers($0) { found.append(unsafe Array($0.key)) }
             }
             keys = found[...]
         }

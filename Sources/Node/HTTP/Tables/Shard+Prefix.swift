@@ -10,12 +10,16 @@ import Wire
 extension Shard {
     /// The work goes on after its client has left, so the connection limit does not bound it.
     private static var prefixRequestsMax: Int { 256 }
+    /// Counts need no token, so they must leave room for deletes.
+    private static var placesOnlyForDeletes: Int { 64 }
 
     @inline(never)
     mutating func routePrefix(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
         let deletes = request.method == .delete
+        // Read before the token is checked, so that no revocation falls between the two.
+        let endsSeen = accounts.authenticator.endsSoFar
         let credential = unsafe credential(line, request, token: nil)
         let asker = credential.asker
         if deletes, !asker.isSignedIn {
@@ -54,7 +58,8 @@ extension Shard {
         if deletes, let refusal = isStrong ? PrefixDeletion.notInStrongTable : writeRefusal {
             return replyOutcome(line, shape, refusal)
         }
-        guard mail.prefixRequests < Self.prefixRequestsMax else {
+        let places = Self.prefixRequestsMax - (deletes ? 0 : Self.placesOnlyForDeletes)
+        guard mail.prefixRequests < places else {
             return replyError(line, shape, .serviceUnavailable, .tooBusy)
         }
         mail.prefixRequests += 1
@@ -68,7 +73,8 @@ extension Shard {
         guard let table else { return finish(&self, []) }
         let walk = PrefixWalk(table, prefix: unsafe Array(query.prefix))
         if deletes {
-            let job = PrefixDeletion(walk, credential, needsSync: consistency == .strong)
+            let job = PrefixDeletion(
+                walk, credential, endsSeen: endsSeen, needsSync: consistency == .strong)
             return runOnAllShards(job, then: finish)
         }
         let job = PrefixCount(walk: walk, credential: credential)

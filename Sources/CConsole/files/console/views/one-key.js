@@ -1,5 +1,5 @@
 // The panel of one key: its value, its last events, and the form that writes it.
-import { complain, every, get, parse, send } from '../api.js'
+import { complain, every, get, send } from '../api.js'
 import { button, choice, guarded, h, say } from '../parts.js'
 import { ownSpace, pathOf } from '../records.js'
 import { describe, drawValue } from '../value.js'
@@ -10,12 +10,21 @@ const eventsShown = 6
 const editLettersMax = 256 * 1024
 const lifetimes = { 'Never': '', 'In 1 minute': '1m', 'In 1 hour': '1h', 'In 1 day': '1d', 'In 7 days': '7d', 'In 30 days': '30d' }
 
+// The value of a record, indented. Parsing would round its numbers, so each goes through as its place in a list.
+function valueText(record) {
+  const numbers = []
+  const swap = (text, change) =>
+    text.replace(/("[^"\\]*(?:\\.[^"\\]*)*")|-?\d[\d.eE+-]*/g, (token, string) => string ?? change(token))
+  const { value } = JSON.parse(swap(record, (source) => numbers.push(source) - 1))
+  return swap(JSON.stringify(value, null, 2), (place) => numbers[place])
+}
+
 // What the form begins with. A private space has bytes with a content type, and a table has JSON.
 async function draftOf(table, key, record) {
   const answer = await send('GET', pathOf(table, key)), tag = answer.headers.get('ETag')
   if (table !== ownSpace) {
-    const { value, expires_at } = parse(await answer.text())
-    return { tag, expires_at, text: JSON.stringify(value, null, 2), mayBeCollection: typeof value === 'object' }
+    const source = await answer.text(), { value, expires_at } = JSON.parse(source)
+    return { tag, expires_at, text: valueText(source), mayBeCollection: typeof value === 'object' }
   }
   const data = new Uint8Array(await answer.arrayBuffer()), text = new TextDecoder('utf-8', { ignoreBOM: true }).decode(data)
   // A text field would drop carriage returns.
