@@ -125,7 +125,7 @@ struct ExpiryWheel: ~Copyable {
                 let isEntered = tick & (1 << shift - 1) != 0
                 let laps = ahead == 0 && isEntered ? 256 : ahead
                 earliest = min(earliest, (current + laps) << shift + 1)
-                break
+                if laps == ahead { break }
             }
         }
         return earliest << ExpiryWheel.tickShift

@@ -35,6 +35,16 @@ struct ExpiryTests {
         #expect(shard.nextTendMs == nil)
     }
 
+    @Test func `a record that is due a lap of the wheel later delays no other`() throws {
+        let shard = try Shard()
+        // The middle of a span of the second level, whose lap is 1,048,576 ms.
+        shard.now = (shard.now / 4096 + 1) * 4096 + 2048
+        let start = shard.now
+        shard.put("late", "1", expiry: .at(start + 1_048_576 - 1024))
+        shard.put("soon", "1", expiry: .at(start + 10_000))
+        #expect(try #require(shard.nextTendMs) <= start + 10_032)
+    }
+
     @Test func `nothing is taken out early when the clock steps, and nothing is forgotten`() throws
     {
         let shard = try Shard()

@@ -156,7 +156,10 @@ import Testing
         let head = "POST /t/keys HTTP/1.1\r\nHost: t\r\n\(login)Content-Length: 16000\r\n"
         let long = "X: \(String(repeating: "x", count: 2000))\r\n\r\n"
         let clients = try (0..<80).map { _ in try server.connect() }
-        for client in clients { try client.send(head + long + " ") }
+        for client in clients.dropLast() { try client.send(head + long + " ") }
+        // The last request must not overtake the others.
+        expect(200, try ada.caller(server).get("/health"))
+        try clients[79].send(head + long + " ")
         #expect(try clients[79].reply().status == 503)
         let value = String(repeating: "v", count: 100_000)
         expect(201, try ada.caller(server).put("/t/key/k", "\"\(value)\""))

@@ -36,7 +36,8 @@ private let allowedFolders: [String: [String]] = [
     "mail.askedReads": ["HTTP"], "mail.deferBuffer": ["HTTP", "Transport"],
 
     // A WebSocket is a subscriber in another format.
-    "live.subscribers": ["Operations", "Transport", "WebSocket"], "live.publisher": ["Mail"],
+    "live.subscribers": ["Mail", "Operations", "Transport", "WebSocket"],
+    "live.publisher": ["Mail"],
 
     "accounts.authenticator": [], "accounts.rates": ["WebSocket"],
     "accounts.service": ["Start"], "accounts.keyRing": ["Member"],
