@@ -3,9 +3,9 @@ public import Wire
 /// The parameters that a request's query may have. All others are refused by name: if `?expires=5`
 /// were ignored, the record would never expire.
 public struct QueryParameters: OptionSet, Sendable {
-    public let rawValue: UInt16
+    public let rawValue: UInt32
 
-    @inlinable public init(rawValue: UInt16) { self.rawValue = rawValue }
+    @inlinable public init(rawValue: UInt32) { self.rawValue = rawValue }
 
     @inlinable static var ttl: QueryParameters { QueryParameters(rawValue: 1 << 0) }
     @inlinable public static var prefix: QueryParameters { QueryParameters(rawValue: 1 << 1) }
@@ -21,7 +21,12 @@ public struct QueryParameters: OptionSet, Sendable {
     @inlinable public static var local: QueryParameters { QueryParameters(rawValue: 1 << 11) }
     @inlinable static var all: QueryParameters { QueryParameters(rawValue: 1 << 12) }
     @inlinable static var node: QueryParameters { QueryParameters(rawValue: 1 << 13) }
-    private static let count = 14
+    @inlinable static var raw: QueryParameters { QueryParameters(rawValue: 1 << 20) }
+    @inlinable static var event: QueryParameters { QueryParameters(rawValue: 1 << 21) }
+    @inlinable static var hold: QueryParameters { QueryParameters(rawValue: 1 << 22) }
+    @inlinable static var linger: QueryParameters { QueryParameters(rawValue: 1 << 23) }
+    @inlinable static var datastar: QueryParameters { QueryParameters(rawValue: 1 << 24) }
+    private static let count = 25
 
     /// Accepts everything. Links to pages may carry parameters that another site added.
     @inlinable static var any: QueryParameters { QueryParameters(rawValue: .max) }
@@ -41,13 +46,18 @@ public struct QueryParameters: OptionSet, Sendable {
         case 10: "period"
         case 11: "local"
         case 12: "all"
+        case 20: "raw"
+        case 21: "event"
+        case 22: "hold"
+        case 23: "linger"
+        case 24: "datastar"
         default: "node"
         }
     }
 
     /// The names of the parameters, in a fixed order.
     public var names: [StaticString] {
-        (0..<Self.count).filter { contains(QueryParameters(rawValue: 1 << UInt16($0))) }
+        (0..<Self.count).filter { contains(QueryParameters(rawValue: 1 << UInt32($0))) }
             .map(Self.name)
     }
 
@@ -63,7 +73,7 @@ public struct QueryParameters: OptionSet, Sendable {
         var items = query
         while let item = unsafe items.next(in: bytes.bytes) {
             let isKnown = (0..<Self.count).contains { place in
-                unsafe contains(QueryParameters(rawValue: 1 << UInt16(place)))
+                unsafe contains(QueryParameters(rawValue: 1 << UInt32(place)))
                     && QueryName.isNamed(bytes.bytes.slice(item.name), Self.name(place))
             }
             if isKnown { continue }

@@ -3,9 +3,9 @@ public import Compression
 /// The properties of a request that affect its reply. This is small, so it can be kept until the
 /// reply is written.
 public struct ReplyShape: OptionSet, Sendable, BitwiseCopyable {
-    public let rawValue: UInt8
+    public let rawValue: UInt16
 
-    @inlinable public init(rawValue: UInt8) { self.rawValue = rawValue }
+    @inlinable public init(rawValue: UInt16) { self.rawValue = rawValue }
 
     /// The reply to HEAD: the same head without a body.
     @inlinable public static var headOnly: ReplyShape { ReplyShape(rawValue: 1 << 0) }
@@ -21,6 +21,14 @@ public struct ReplyShape: OptionSet, Sendable, BitwiseCopyable {
     @inlinable public static var agreed: ReplyShape { ReplyShape(rawValue: 1 << 6) }
     /// The reply to a write in a cluster, which has an `X-Needletail-Token`.
     @inlinable public static var withToken: ReplyShape { ReplyShape(rawValue: 1 << 7) }
+
+    /// The number that `CrossOrigins` gives the request's origin.
+    public var origin: UInt8 { UInt8(truncatingIfNeeded: rawValue >> 8) }
+
+    /// For a request from a web page.
+    public init(origin: UInt8) {
+        self.init(rawValue: Self.crossOrigin.rawValue | UInt16(origin) << 8)
+    }
 
     @inlinable
     public var coding: ContentCoding {

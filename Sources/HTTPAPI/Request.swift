@@ -22,13 +22,14 @@ public import Wire
     @inlinable public var method: HTTPMethod { unsafe head.pointee.method }
     @inlinable public var target: HTTPRequestHead.TargetForm { unsafe head.pointee.target }
     @inlinable public var keepAlive: Bool { unsafe head.pointee.keepAlive }
-    /// What the reply needs to know about this request, if it is written later.
-    @inlinable
-    public var shape: ReplyShape {
+    /// What the reply needs to know about this request, if it is written later. `ofPage` is called
+    /// for a request with an `Origin`.
+    @inlinable @inline(__always)
+    public func shape(ofPage: () -> ReplyShape) -> ReplyShape {
         var shape: ReplyShape = []
         if unsafe head.pointee.method == .head { shape.insert(.headOnly) }
         if unsafe head.pointee.minorVersion == 0 { shape.insert(.version10) }
-        if unsafe head.pointee.has(.origin) { shape.insert(.crossOrigin) }
+        if unsafe head.pointee.has(.origin) { shape.formUnion(ofPage()) }
         return shape
     }
 

@@ -7,6 +7,7 @@ public import Wire
 public enum Route: UInt8, CaseIterable, Sendable {
     case record, keys, records, count, table, subscribeKey, subscribeTable, subscribers
     case subscribe, socket
+    case publish
     case login, signup, session, renewal, logout, password, users, user
     case apiKeys, apiKey, usage, usageStats
     case ownRecord, ownKeys, ownStream, ownStreams
@@ -118,7 +119,9 @@ public enum Route: UInt8, CaseIterable, Sendable {
         }
     }
 
-    @inlinable static var stream: QueryParameters { [.initial, .lastEventID, .accessToken] }
+    @inlinable static var stream: QueryParameters {
+        [.initial, .lastEventID, .accessToken, .raw, .event, .hold, .linger, .datastar]
+    }
 
     @inlinable @inline(__always)
     public var row: Row {
@@ -182,6 +185,11 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 get: Operation(
                     summary: "Receive changes of many topics on one connection",
                     takes: Self.stream.union(.topic), access: .reader))
+        case .publish:
+            Row(
+                path: "/{table}/publish/{key}",
+                post: Operation(
+                    summary: "Send a message that is not stored", body: .value, access: .writer))
         case .socket:
             Row(
                 path: "/ws",

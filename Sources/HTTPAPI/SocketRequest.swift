@@ -11,6 +11,7 @@ public import Wire
 @safe public struct SocketRequest {
     public enum Operation: UInt8 {
         case get, put, delete, keys, subscribe, unsubscribe, ping, auth
+        case publish, hold, release
 
         public var name: StaticString {
             switch self {
@@ -22,6 +23,9 @@ public import Wire
             case .unsubscribe: "unsubscribe"
             case .ping: "ping"
             case .auth: "auth"
+            case .publish: "publish"
+            case .hold: "hold"
+            case .release: "release"
             }
         }
 
@@ -31,17 +35,19 @@ public import Wire
             case .id, .op: true
             case .table: self != .ping && self != .auth
             case .key: self != .keys && self != .ping && self != .auth
-            case .value, .ttl, .ifNoneMatch: self == .put
+            case .value: self == .put || self == .publish
+            case .ttl, .ifNoneMatch: self == .put
             case .ifMatch: self == .put || self == .delete
             case .limit, .cursor: self == .keys
             case .prefix: self == .keys || self == .subscribe || self == .unsubscribe
             case .keys: self == .subscribe || self == .unsubscribe
             case .initial, .lastEventID: self == .subscribe
             case .token: self == .auth
+            case .linger: self == .hold
             }
         }
 
-        fileprivate static var count: UInt8 { 8 }
+        fileprivate static var count: UInt8 { 11 }
     }
 
     /// The topics of a subscription.
@@ -75,6 +81,7 @@ public import Wire
     public var ifNoneMatch: UnsafeRawBufferPointer? = nil
     public var prefix = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     public var limit = limitUsual
+    public var lingerMs = HoldQuery.lingerUsualMs
     /// The key after which a page of `keys` begins.
     public var after = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     public var topics = unsafe Topics.prefix(UnsafeRawBufferPointer(start: nil, count: 0))
@@ -91,7 +98,7 @@ public import Wire
 
     fileprivate enum Member: Int {
         case id, op, table, key, keys, prefix, value, ttl, ifMatch, ifNoneMatch, limit, cursor
-        case initial, lastEventID, token
+        case initial, lastEventID, token, linger
 
         var name: StaticString {
             switch self {
@@ -110,6 +117,7 @@ public import Wire
             case .initial: "initial"
             case .lastEventID: "lastEventId"
             case .token: "token"
+            case .linger: "linger"
             }
         }
     }
@@ -130,7 +138,7 @@ extension SocketRequest {
     @safe private struct Reading {
         private let message: UnsafeRawBufferPointer
         private var writer: ByteWriter
-        private var values = InlineArray<15, Range<Int>?>(repeating: nil)
+        private var values = InlineArray<16, Range<Int>?>(repeating: nil)
         var request = SocketRequest()
 
         init(_ message: UnsafeRawBufferPointer, _ writer: ByteWriter) {
@@ -145,7 +153,8 @@ extension SocketRequest {
             if let idFault = readID(), fault == nil { fault = idFault }
             if let fault { return fault }
             guard let operation = readOperation() else {
-                return "op is subscribe, unsubscribe, get, put, delete, keys, auth or ping"
+                return
+                    "op is subscribe, unsubscribe, get, put, delete, keys, publish, hold, release, auth or ping"
             }
             request.operation = operation
             for place in 0..<values.count where values[place] != nil {
@@ -160,7 +169,9 @@ extension SocketRequest {
             case .delete: return readConditions()
             case .keys: return readPage()
             case .subscribe, .unsubscribe: return readTopics()
-            case .get, .ping: return nil
+            case .publish: return readWrite()
+            case .hold: return readLinger()
+            case .get, .ping, .release: return nil
             case .auth:
                 guard let token = unsafe text(.token, bytesMax: ApplicationVerifier.tokenBytesMax)
                 else { return "The operation auth needs a token, a string" }
@@ -242,7 +253,7 @@ extension SocketRequest {
                 else { return .badTable }
                 unsafe request.table = unsafe table
             }
-            let needsKey = operation == .get || operation == .put || operation == .delete
+            let needsKey = operation.has(.key) && !operation.has(.keys)
             if unsafe raw(.key) != nil {
                 guard let key = unsafe text(.key, bytesMax: Key.bytesMax), unsafe !key.isEmpty
                 else { return "A key is a string of 1 to 1024 bytes" }
@@ -260,7 +271,9 @@ extension SocketRequest {
         }
 
         private mutating func readWrite() -> ErrorText? {
-            guard let value = unsafe raw(.value) else { return "The operation put needs a value" }
+            guard let value = unsafe raw(.value) else {
+                return "The operation \(request.operation.name) needs a value"
+            }
             unsafe request.value = unsafe value
             guard let raw = unsafe raw(.ttl) else { return nil }
             let isNumber = unsafe JSONKind(of: raw) == .number
@@ -268,6 +281,16 @@ extension SocketRequest {
                 let milliseconds = unsafe TTL.parse(written.bytes)
             else { return .badTTL }
             request.ttlMs = milliseconds
+            return nil
+        }
+
+        private mutating func readLinger() -> ErrorText? {
+            guard let raw = unsafe raw(.linger) else { return nil }
+            let isNumber = unsafe JSONKind(of: raw) == .number
+            guard let written = unsafe isNumber ? raw : text(.linger, bytesMax: 64),
+                let milliseconds = unsafe HoldQuery.linger(written)
+            else { return HoldQuery.badLinger }
+            request.lingerMs = milliseconds
             return nil
         }
 

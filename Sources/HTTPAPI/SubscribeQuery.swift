@@ -10,6 +10,8 @@ public struct SubscribeQuery {
     public static let topicsMax = 256
 
     public var topics: [Topic] = []
+    public var form = StreamForm()
+    public var holds = HoldQuery()
     public var accessToken: [UInt8]? = nil
     public var lastID: [UInt8]? = nil
     public var skipsInitial = false
@@ -40,6 +42,8 @@ public struct SubscribeQuery {
                 lastID = try Self.decoded(all.slice(item.value))
             } else if QueryName.isNamed(name, "access_token") {
                 accessToken = try Self.decoded(all.slice(item.value))
+            } else {
+                try readOutward(name, all.slice(item.value))
             }
             if topics.count > Self.topicsMax {
                 throw .bad(
@@ -50,11 +54,31 @@ public struct SubscribeQuery {
         if let field = unsafe request.field(.lastEventID), field.count > 0 {
             lastID = unsafe Array(field)
         }
-        if topics.isEmpty {
+        guard form.isUsual || request.opening == .none else {
+            throw .bad("raw and event are for Server-Sent Events, not for a WebSocket")
+        }
+        if topics.isEmpty, table != nil || holds.keys.isEmpty {
             guard let table else { throw .bad("Name what to listen to: ?topic=table/key") }
             topics.append((table, false, []))
         }
         leaveOutCovered()
+    }
+
+    private mutating func readOutward(_ name: RawSpan, _ value: RawSpan) throws(RequestRefusal) {
+        if QueryName.isNamed(name, "raw") {
+            form.isRaw = value.equals("true")
+            guard form.isRaw || value.equals("false") else { throw .bad("raw is true or false") }
+        } else if QueryName.isNamed(name, "event") {
+            try form.setName(Self.decoded(value))
+        } else if QueryName.isNamed(name, "hold") {
+            try holds.add(Self.decoded(value))
+        } else if QueryName.isNamed(name, "linger") {
+            let text = try Self.decoded(value)
+            guard let lingerMs = unsafe text.withUnsafeBytes({ unsafe HoldQuery.linger($0) }) else {
+                throw .bad(HoldQuery.badLinger)
+            }
+            holds.lingerMs = lingerMs
+        }
     }
 
     private static func decoded(_ raw: RawSpan) throws(RequestRefusal) -> [UInt8] {

@@ -26,6 +26,8 @@ public struct TablePath {
         case subscribe
         /// `/{t}/subscribers/{k}`
         case subscribers
+        /// `/{t}/publish/{k}`
+        case publish
         /// `/v1/kv/{k}`, `/v1/kv`, `/v1/subscribe/{k}` and `/v1/subscribe`: in the caller's own
         /// space.
         case ownKey, ownKeys, ownStream
@@ -185,6 +187,7 @@ public struct TablePath {
             return unsafe TablePath(kind: .none)
         }
         if second.equals("key") { return TablePath(.key, first, third) }
+        if second.equals("publish") { return TablePath(.publish, first, third) }
         if second.equals("subscribe") { return TablePath(.subscribe, first, third) }
         if second.equals("subscribers") { return TablePath(.subscribers, first, third) }
         return unsafe TablePath(kind: .none)

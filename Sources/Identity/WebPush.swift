@@ -56,7 +56,8 @@ public enum WebPush {
             JSONObject.append(contact, to: &claims)
             claims.append(ascii: "}")
             let dot = [UInt8(ascii: ".")]
-            let signed = encoded(Array(#"{"typ":"JWT","alg":"ES256"}"#.utf8)) + dot + encoded(claims)
+            let signed =
+                encoded(Array(#"{"typ":"JWT","alg":"ES256"}"#.utf8)) + dot + encoded(claims)
             guard let signature = P256.sign(signed, with: secret) else { return nil }
             let parts = [
                 Array("vapid t=".utf8), signed, dot, encoded(signature), Array(", k=".utf8),

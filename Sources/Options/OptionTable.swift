@@ -121,11 +121,16 @@ extension Option {
                 + "__keyevent@N__:EVENT: KEA for all of them, Kx for expired keys on the first."),
         Option(
             "cors-origin", .node,
-            .text("ORIGIN", "* or an origin, as in https://app.example", where: isOrigin) {
+            .text(
+                "ORIGINS",
+                "* or up to 64 origins with commas between them, as in https://app.example",
+                where: areOrigins
+            ) {
                 $0.corsOrigin = $1
             }, default: .value("*"),
-            brief: "The origin whose pages may call the node.",
-            doc: "The web origin whose pages may call this node."),
+            brief: "The origins whose pages may call the node.",
+            doc: "The web origins whose pages may call this node, with commas between them. A page "
+                + "of a named origin may also send credentials, as htmx does."),
         Option(
             "trusted-proxy", .node, .networks { $0.trustedProxies = $1 }, default: .none,
             doc: "The proxies in front of this node. Their X-Forwarded-For or Forwarded header "
@@ -390,6 +395,11 @@ extension Option {
 
     /// `*`, or `scheme://host[:port]` with nothing after it, as in the Origin field (RFC 6454):
     /// it is compared byte for byte, and copied into a header, so it holds nothing but URL bytes.
+    private static func areOrigins(_ text: String) -> Bool {
+        let items = text.split(separator: ",", omittingEmptySubsequences: false)
+        return items.count <= 64 && items.allSatisfy { isOrigin(String($0)) }
+    }
+
     private static func isOrigin(_ text: String) -> Bool {
         if text == "*" { return true }
         for scheme in ["http://", "https://"] where text.hasPrefix(scheme) {

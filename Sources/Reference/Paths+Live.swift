@@ -1,5 +1,30 @@
 extension Parameter {
-    static let ofStreams = [initial, lastEventID, accessToken]
+    static let ofStreams = [
+        initial, lastEventID, accessToken, raw, event, hold, linger, datastar,
+    ]
+
+    private static let raw = Parameter(
+        name: "raw", place: .query,
+        text: "`true` makes the data of each event the value itself, for htmx, Turbo and Datastar.",
+        schema: #"{"type":"boolean"}"#)
+    private static let event = Parameter(
+        name: "event", place: .query,
+        text: "A name for the events. `*` names each one `table/key`.",
+        schema: #"{"type":"string","minLength":1,"maxLength":128}"#)
+    private static let hold = Parameter(
+        name: "hold", place: .query,
+        text:
+            "`table/key`: a record that is created if it is absent, and kept alive while the stream "
+            + "is open. It needs the right to write that key.",
+        schema: #"{"type":"string","pattern":"^[A-Za-z0-9-][A-Za-z0-9._-]{0,127}/.{1,1024}$"}"#,
+        isRepeated: true)
+    private static let linger = Parameter(
+        name: "linger", place: .query,
+        text: "How long a held record outlives its last holder: `10s` if absent, at most `1h`.",
+        schema: #"{"type":"string"}"#)
+    private static let datastar = Parameter(
+        name: "datastar", place: .query, text: "Ignored. Datastar adds it to every request.",
+        schema: #"{"type":"string"}"#)
 
     fileprivate static let initial = Parameter(
         name: "initial", place: .query,
@@ -40,7 +65,7 @@ extension Paths {
             operations: [
                 Operation(
                     method: "GET", name: name, title: title, text: text, access: .readers,
-                    parameters: parameters + [.initial, .lastEventID, .accessToken],
+                    parameters: parameters + Parameter.ofStreams,
                     replies: [
                         .events, .badRequest, .notReadable,
                         .error(403, "The record is somebody else's, in a table for owners."),
@@ -70,14 +95,15 @@ extension Paths {
         ], "/flights/subscribe?prefix=LH")
 
     static let stream = listening(
-        "/subscribe", "watchTopics", "Listen to keys of several tables", "",
+        "/subscribe", "watchTopics", "Listen to keys of several tables",
+        "It needs a `topic`, or a `hold`.",
         [
             Parameter(
                 name: "topic", place: .query,
                 text: "`table/key`, or `table/prefix*` for all keys that begin so.",
                 schema:
                     ##"{"type":"string","pattern":"^[A-Za-z0-9-][A-Za-z0-9._-]{0,127}/.{1,1024}$"}"##,
-                isRequired: true, isRepeated: true)
+                isRepeated: true)
         ], "/subscribe?topic=flights/LH454&topic=weather/*")
 
     static let listeners = PathDescription(
@@ -95,6 +121,29 @@ extension Paths {
                     ), .badRequest, .notReadable,
                 ],
                 sample: Sample("/flights/subscribers/LH454", answer: #"{"count":0}"#))
+        ])
+
+    static let publish = PathDescription(
+        path: "/{table}/publish/{key}", group: .updates,
+        operations: [
+            Operation(
+                method: "POST", name: "publishMessage", title: "Send a message that is not stored",
+                text: """
+                    Those who listen to the key now, on any node, get the event `Published`. It is never \
+                    replayed. It needs the right to write the key, and has at most 64 KiB.
+                    """,
+                access: .owner, parameters: [.table, .key],
+                body: Body(text: "Any JSON as `value`.", schema: Schemas.reference("Value")),
+                replies: [
+                    Reply(
+                        status: 202, text: "The message is on its way.",
+                        schema:
+                            #"{"type":"object","required":["message"],"properties":{"message":{"type":"string"}}}"#
+                    ), .badRequest, .noToken, .tooLong, .notJSON, .full,
+                ],
+                sample: Sample(
+                    "/flights/publish/LH454", body: #""last call""#,
+                    answer: #"{"message":"Published"}"#))
         ])
 
     static let socket = PathDescription(

@@ -25,7 +25,7 @@ enum Schemas {
         ),
         (
             "Event",
-            ##"{"type":"object","required":["event","table","key"],"properties":{"event":{"enum":["Updated","Deleted","Expired","Evicted"]},"table":{"type":"string"},"key":{"type":"string"},"initial":{"const":true},"version":{"type":"integer"},"value":{"$ref":"#/components/schemas/Record"}}}"##
+            ##"{"type":"object","required":["event","table","key"],"properties":{"event":{"enum":["Updated","Deleted","Expired","Evicted","Published"]},"table":{"type":"string"},"key":{"type":"string"},"initial":{"const":true},"version":{"type":"integer"},"value":{"anyOf":[{"$ref":"#/components/schemas/Record"},{"type":"object","required":["value","timestamp","owner"]}]}}}"##
         ),
         (
             "Table",

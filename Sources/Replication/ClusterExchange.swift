@@ -31,6 +31,8 @@ public import Synchronization
         case answer(ticket: UInt64, status: UInt16, body: [UInt8])
         /// A message that was published on another node.
         case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
+        /// A message for the listeners of a key, from another shard or node.
+        case message(TopicMessage)
         /// The shard answers with `passed` or `failed`.
         case barrier(Barrier, number: UInt64)
         /// This node is the home until the next barrier `closed`. Its stamps come after this one.
@@ -71,6 +73,7 @@ public import Synchronization
         /// `POST /cluster/join`.
         case asked(JoinCall, body: [UInt8])
         case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
+        case message(TopicMessage)
         case passed(number: UInt64)
         case failed(number: UInt64)
         case wantHome(anew: Bool)
@@ -190,6 +193,13 @@ public import Synchronization
     public func deliver(_ channel: [UInt8], _ message: [UInt8], isSharded: Bool) {
         mergingBytes.add(shardCount * Self.publishedBytes(channel, message), ordering: .relaxed)
         sendAll(.published(channel: channel, message: message, isSharded: isSharded))
+    }
+
+    public func deliver(_ message: TopicMessage, except sender: Int? = nil) {
+        for shard in shardWakers.indices where shard != sender {
+            mergingBytes.add(message.byteCount, ordering: .relaxed)
+            send(.message(message), to: shard)
+        }
     }
 
     public func sendAll(_ parcel: ForShard) {

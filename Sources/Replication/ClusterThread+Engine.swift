@@ -52,6 +52,7 @@ extension ClusterThread {
 
     /// Passes a published message to the shards, or drops it if they are too far behind.
     private func deliver(_ payload: [UInt8]) {
+        if let message = TopicMessage(packed: payload), !isCrowded { exchange.deliver(message) }
         var from = Unpacker(payload)
         guard from.take(UInt8.self) == Batch.format else { return }
         let channel = from.takeBytes()

@@ -460,6 +460,7 @@ final class ClusterThread {
             packer.put(message)
             packer.put(isSharded)
             link?.publish("c.\(journal.next.origin)", packer.bytes)
+        case .message(let message): link?.publish("c.\(journal.next.origin)", message.packed)
         case .forget(let origin): if !forgotten.contains(origin) { forgotten.append(origin) }
         case .regroup(let gone): regroup(without: gone)
         case .wantRound(let shard): strong.wanting.insert(shard)

@@ -11,6 +11,8 @@ public struct ChangeFeed: ~Copyable {
     public var hasSubscribers = false
     public var recent = RecentChanges()
     public var late = LateEvents()
+    /// While there are holds, `hasSubscribers` stays set, so that changes of their keys are seen.
+    public var holds = HoldBook()
     public var interest: InterestIndex
 
     init(hashing: KeyHash) { interest = InterestIndex(hashing: hashing) }
@@ -29,6 +31,7 @@ extension Store {
         if change.table < ReservedTable.count { return }
         let key = unsafe change.record.key
         let hash = unsafe keyspace.hashing.hash(change.table, key)
+        if !feed.holds.isEmpty, noteHeld(change, hash) { return }
         let interest = unsafe feed.interest.interest(in: change.table, hash, key)
         guard interest.isWanted else {
             _ = feed.recent.passOver()

@@ -23,11 +23,13 @@ public enum ReservedTable {
     @inlinable public static var apiKeys: TableNumber { 5 }
     /// The identifier of a user → `UsageHistory`.
     @inlinable public static var usage: TableNumber { 6 }
-    @inlinable public static var count: TableNumber { 7 }
+    /// A held key and a node → `HoldMark`.
+    @inlinable public static var holds: TableNumber { 7 }
+    @inlinable public static var count: TableNumber { 8 }
 
     private static let names: [StaticString] = [
         "_accounts", "_tables", "_owners", "_cleared", "_logins", "_apikeys",
-        "_usage",
+        "_usage", "_holds",
     ]
 
     public static func name(_ table: TableNumber) -> [UInt8] { Array("\(names[Int(table)])".utf8) }

@@ -13,7 +13,12 @@ extension Store {
             if keyspace.hasExpiringFields {
                 due = earlier(due, monotonicMs(atWallMs: keyspace.nextFieldEndMs))
             }
-            if !feed.late.isEmpty { due = earlier(due, feed.late.dueNs / 1_000_000 + 1) }
+            if feed.hasSubscribers {
+                if !feed.late.isEmpty { due = earlier(due, feed.late.dueNs / 1_000_000 + 1) }
+                if !feed.holds.isEmpty, let holdMs = feed.holds.dueMs {
+                    due = earlier(due, monotonicMs(atWallMs: holdMs))
+                }
+            }
             guard let journal = unsafe journal else { return due }
             // Requests that continued after the commit point may have written to the journal.
             if unsafe journal.pointee.hasUnwritten { return 0 }

@@ -30,6 +30,8 @@ import Wire
             words += " \(text(request.key)) \(text(request.value)) ttl \(request.ttlMs)"
             if let condition = request.ifMatch { words += " match \(text(condition))" }
             if let condition = request.ifNoneMatch { words += " none \(text(condition))" }
+        case .publish: words += " \(text(request.key)) \(text(request.value))"
+        case .hold, .release: words += " \(text(request.key)) linger \(request.lingerMs)"
         case .keys:
             words += " [\(text(request.prefix))] \(request.limit) after [\(text(request.after))]"
         case .subscribe, .unsubscribe:

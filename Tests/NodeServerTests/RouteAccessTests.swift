@@ -26,6 +26,7 @@ import Wire
         case .subscribeTable: ("/default/subscribe", [])
         case .subscribers: ("/default/subscribers/hers", [])
         case .subscribe: ("/subscribe?topic=default/hers", [])
+        case .publish: ("/default/publish/hers", [])
         case .user: ("/admin/users/alice", [])
         case .connection: ("/admin/connections/127.0.0.1:1", [])
         case .apiKey: ("/apikeys/some", [])

@@ -147,7 +147,7 @@ extension Shard {
     /// What the reply needs to know about the request, and whether it is the connection's last one.
     @inline(__always)
     mutating func shape(_ line: Line, _ request: borrowing Request) -> ReplyShape {
-        var shape = request.shape
+        var shape = request.shape { unsafe pageShape(origin: request.field(.origin)) }
         if !request.keepAlive || acceptsNoMoreRequests
             || line.flags.contains(.refused)
         {
@@ -155,6 +155,11 @@ extension Shard {
             shape.insert(.closes)
         }
         return shape
+    }
+
+    @inline(never)
+    private mutating func pageShape(origin: UnsafeRawBufferPointer?) -> ReplyShape {
+        unsafe ReplyShape(origin: settings.origins.number(of: origin))
     }
 
     mutating func asksForStream(_ request: borrowing Request) -> Bool {
@@ -212,7 +217,7 @@ extension Shard {
         HTTPReplyHead.start(
             status, keepAlive: !shape.contains(.closes),
             minorVersion: shape.contains(.version10) ? 0 : 1, date: turn.date, into: &writer)
-        if shape.contains(.crossOrigin) { allowOrigin(into: &writer) }
+        if shape.contains(.crossOrigin) { allowOrigin(shape, into: &writer) }
         if status == .unauthorized {
             HTTPReplyHead.field("WWW-Authenticate", "Bearer", into: &writer)
         }
@@ -246,7 +251,8 @@ extension Shard {
     ) {
         let isNoted = unsafe beginNote(line, unserved: raw)
         defer { if isNoted { endNote(line) } }
-        var shape: ReplyShape = [.closes, .crossOrigin]
+        var shape = unsafe ReplyShape(origin: settings.origins.number(inHead: unserved(line, raw)))
+        shape.insert(.closes)
         if unsafe toHead || line.arriving?.pointee.head.method == .head {
             shape.insert(.headOnly)
         }
@@ -256,11 +262,21 @@ extension Shard {
         replyError(line, shape, status, sentence)
     }
 
+    /// The bytes that begin with a request which is refused before it is routed.
+    func unserved(_ line: Line, _ raw: UnsafeRawBufferPointer?) -> UnsafeRawBufferPointer {
+        if let arriving = unsafe line.arriving {
+            return unsafe UnsafeRawBufferPointer(
+                start: arriving.pointee.headBytes, count: Int(arriving.pointee.head.headByteCount))
+        }
+        let input = line.input
+        return unsafe raw
+            ?? UnsafeRawBufferPointer(
+                start: input.base?.advanced(by: Int(input.start)), count: input.count)
+    }
+
     /// Allows pages of other origins to read the reply, as far as `--cors-origin` permits.
-    private mutating func allowOrigin(into writer: inout ByteWriter) {
-        HTTPReplyHead.begin("Access-Control-Allow-Origin", into: &writer)
-        unsafe writer.write(settings.corsOrigin)
-        if !settings.allowsAnyOrigin { HTTPReplyHead.field("Vary", "Origin", into: &writer) }
+    private mutating func allowOrigin(_ shape: ReplyShape, into writer: inout ByteWriter) {
+        settings.origins.allow(shape.origin, into: &writer)
         HTTPReplyHead.field(
             "Access-Control-Expose-Headers",
             "ETag, Link, RateLimit-Limit, RateLimit-Remaining, RateLimit-Reset, Retry-After, X-Needletail-Token",

@@ -42,6 +42,7 @@ extension Shard {
             serve(route, line, request, shape, path)
         case .subscribers: serve(.subscribers, line, request, shape, path)
         case .ownKey: serve(.ownRecord, line, request, shape, path)
+        case .publish: serve(.publish, line, request, shape, path)
         case .ownKeys: serve(.ownKeys, line, request, shape, path)
         case .ownStream:
             let route: Route = unsafe path.key.count > 0 ? .ownStream : .ownStreams
@@ -49,7 +50,9 @@ extension Shard {
         case .badTable: replyError(line, shape, .badRequest, .badTable)
         case .badKey: replyError(line, shape, .badRequest, "A key has 1 to 1024 bytes")
         case .badEncoding:
-            refuseRequest(line, .badRequest, .badEscape, toHead: shape.contains(.headOnly))
+            unsafe refuseRequest(
+                line, .badRequest, .badEscape, toHead: shape.contains(.headOnly), raw: request.bytes
+            )
         case .none: routeNowhere(line, request, shape, path)
         }
     }
@@ -105,6 +108,7 @@ extension Shard {
         case .subscribe: routeSubscribe(line, request, shape, nil)
         case .subscribers: routeSubscribers(line, request, shape, path)
         case .socket: routeSocket(line, request, shape)
+        case .publish: routePublish(line, request, shape, path)
         case .login: routeLogin(line, request, shape)
         case .logout: routeLogout(line, request, shape)
         case .password: routePassword(line, request, shape)
@@ -185,8 +189,9 @@ extension Shard {
         if !Percent.isPlain(request.path, as: .path) {
             var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
             guard Percent.decode(request.path, as: .path, into: &writer) != nil else {
-                return refuseRequest(
-                    line, .badRequest, .badEscape, toHead: shape.contains(.headOnly))
+                return unsafe refuseRequest(
+                    line, .badRequest, .badEscape, toHead: shape.contains(.headOnly),
+                    raw: request.bytes)
             }
             let decoded = unsafe UnsafeRawBufferPointer(writer.written)
             if let route = unsafe Route.fixed(decoded.bytes) {
@@ -241,6 +246,7 @@ extension Shard {
             case .key: .record
             case .keys: .keys
             case .store: .records
+            case .publish: .publish
             case .table: .table
             case .root: .home
             case .ownKey: .ownRecord
@@ -267,7 +273,7 @@ extension Shard {
             HTTPReplyHead.field("Access-Control-Allow-Methods", Self.anyMethod, into: &writer)
             HTTPReplyHead.field(
                 "Access-Control-Allow-Headers",
-                "Authorization, Content-Type, If-Match, If-None-Match, Last-Event-ID, X-API-Key, X-Consistency, X-Needletail-Token",
+                "Authorization, Content-Type, Datastar-Request, If-Match, If-None-Match, Last-Event-ID, X-API-Key, X-Consistency, X-Needletail-Token",
                 into: &writer)
             HTTPReplyHead.field("Access-Control-Max-Age", "86400", into: &writer)
         }

@@ -5,6 +5,9 @@ import Keyspace
 struct Live: ~Copyable {
     var publisher: Publisher
     var subscribers: Subscribers
+    /// The keys that each stream holds.
+    var holds = SplitMap<[StreamHold]>()
+    var forms = StreamForms()
     var shedding: Shedding? = nil
 
     init(_ start: ShardStart, _ feed: borrowing ChangeFeed) {

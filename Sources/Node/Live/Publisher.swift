@@ -47,7 +47,9 @@ import Wire
     mutating func forget(at nowMs: UInt64, in feed: inout ChangeFeed) {
         guard nowMs > Self.keptMs else { return }
         feed.interest.forget(leftBefore: nowMs - Self.keptMs, most: Self.forgottenPerTurn)
-        guard feed.interest.isEmpty, answers.isEmpty, behindCount == 0 else { return }
+        guard feed.interest.isEmpty, answers.isEmpty, behindCount == 0, feed.holds.isEmpty else {
+            return
+        }
         feed.hasSubscribers = false
         feed.late.clear()
         feed.recent.forgetAll()

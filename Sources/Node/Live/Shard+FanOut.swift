@@ -245,13 +245,15 @@ extension Shard {
         let stream = unsafe live.subscribers.slots.place(subscription.pointee.stream)
         guard let catchUp = unsafe CatchUp.of(subscription) else {
             // The pending catch-up answer will include this change or a newer one.
-            if state.missing == .stale, state.isWaiting { unsafe skip(frame, stream) }
+            if state.missing == .stale, unsafe state.isWaiting || Self.isMessage(frame) {
+                unsafe skip(frame, stream)
+            }
             return false
         }
         let key = unsafe FramePool.key(frame)
         if catchUp.missing == .stale {
             guard let serial = unsafe catchUp.stale[Array(key)] else { return true }
-            if serial == 0 { unsafe skip(frame, stream) }
+            if unsafe serial == 0 || Self.isMessage(frame) { unsafe skip(frame, stream) }
             return false
         }
         let from = unsafe Int(frame.pointee.from)
@@ -289,6 +291,7 @@ extension Shard {
                     unsafe latest.update(repeating: -1)
                     continue
                 }
+                if unsafe Self.isMessage(frame) { continue }
                 let slot = unsafe Int(truncatingIfNeeded: frame.pointee.hash) & 4095
                 let later = unsafe Int(latest[slot])
                 unsafe latest[slot] = Int32(place)
@@ -307,6 +310,10 @@ extension Shard {
         if case .event(let first) = live.subscribers.queue[0] {
             unsafe first.pointee.queuedMs = turn.nowMs
         }
+    }
+
+    private static func isMessage(_ frame: UnsafeMutablePointer<Frame>) -> Bool {
+        unsafe PublishedText.isMessage(FramePool.text(frame))
     }
 
     private static func isSameKey(

@@ -52,6 +52,7 @@ extension Shard {
         if !store.feed.recent.holds(live.publisher.deliveredCursor) {
             live.publisher.deliveredCursor = store.feed.recent.start
         }
+        if !store.feed.holds.isEmpty { tendHolds() }
         let place = unsafe storePlace
         unsafe live.publisher.forget(at: turn.nowMs, in: &place.pointee.feed)
     }
@@ -355,7 +356,7 @@ extension Shard {
             }
             if unsafe topic.covers(change.entry.table, change.entry.hash, change.key),
                 unsafe access.covers(change.key, of: change.entry.owner),
-                !add(change, &page)
+                unsafe !PublishedText.isMessage(change.text), !add(change, &page)
             {
                 guard page.head.entryCount > 0 else { return false }
                 page.head.isLast = false

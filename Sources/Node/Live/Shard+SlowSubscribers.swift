@@ -1,3 +1,4 @@
+import Storage
 import Keyspace
 
 /// Subscribers that read more slowly than events come: they skip events and get the newest state later.
@@ -10,8 +11,10 @@ extension Shard {
         let subscription = unsafe live.subscribers.topics.subscription(listener)
         unsafe stream.pointee.skipped &+= 1 &+ frame.pointee.skipped
         unsafe stream.pointee.flags.insert(.lagging)
-        unsafe stream.pointee.flags.remove(.isCurrent)
         metrics.counters.eventsConflated &+= 1
+        // A message that is not stored is lost, and leaves the record as the client knows it.
+        if unsafe PublishedText.isMessage(FramePool.text(frame)) { return }
+        unsafe stream.pointee.flags.remove(.isCurrent)
         if live.subscribers.topics.topic(of: listener).isKey {
             unsafe subscription.pointee.state = SubscriptionState(waitingFor: .stale).rawValue
             unsafe stream.pointee.pending += 1

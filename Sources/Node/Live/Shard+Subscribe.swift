@@ -23,6 +23,8 @@ extension Shard {
             .network
             let isOwn = path?.kind == .ownStream
             (wanted, listener) = try admit(line, request, query, from: network, isOwn: isOwn)
+            listener.form = query.form
+            try admitHolds(request, query, &listener)
         } catch {
             return replyError(line, shape, error.status, error.sentence)
         }
@@ -43,6 +45,7 @@ extension Shard {
                 case .events(let number) = line.stream
             {
                 unsafe live.subscribers.slots.place(number).pointee.flags.insert(.crossOrigin)
+                unsafe live.subscribers.slots.place(number).pointee.origin = shape.origin
             }
         } else {
             writeStreamHead(line, shape)

@@ -74,7 +74,8 @@ extension Shard {
             return unsafe pushMessage(frame, to: number)
         }
         let isShared =
-            unsafe stream.pointee.flags.contains(.isCurrent) && stream.pointee.positions == nil
+            unsafe stream.pointee.flags.intersection([.isCurrent, .hasForm]) == .isCurrent
+            && stream.pointee.positions == nil
         if isShared {
             if unsafe stream.pointee.format == .chunked {
                 return unsafe add(
@@ -85,6 +86,10 @@ extension Shard {
         let data = unsafe FramePool.data(frame)
         let withID = unsafe stream.pointee.flags.contains(.isCurrent)
         let skipped = unsafe frame.pointee.skipped
+        if unsafe stream.pointee.flags.contains(.hasForm) {
+            return unsafe sendInForm(
+                number, FramePool.text(frame), withID: withID, skipped: skipped, of: frame)
+        }
         guard data.count > Self.copiedDataMax else {
             return sendEvent(number, capacity: data.count + idRoom() + EventStream.laggedBytesMax) {
                 shard, writer in
@@ -139,6 +144,9 @@ extension Shard {
     mutating func sendEvent(
         _ number: UInt32, _ text: UnsafeRawBufferPointer, withID: Bool, skipped: UInt32 = 0
     ) {
+        if unsafe live.subscribers.slots.place(number).pointee.flags.contains(.hasForm) {
+            return unsafe sendInForm(number, text, withID: withID, skipped: skipped)
+        }
         let capacity =
             text.count + idRoom() + EventStream.dataOverhead + EventStream.laggedBytesMax
         if unsafe live.subscribers.slots.place(number).pointee.format == .webSocket {
@@ -154,6 +162,16 @@ extension Shard {
 
     /// Sends a long event to one stream. The id is written for this stream; the data is shared.
     mutating func sendEvent(_ number: UInt32, _ event: SharedBytes, withID: Bool) {
+        guard unsafe live.subscribers.slots.place(number).pointee.flags.contains(.hasForm) else {
+            return sendData(number, event, withID: withID)
+        }
+        let text = unsafe UnsafeRawBufferPointer(rebasing: event.bytes[LongEvent.json(event.count)])
+        unsafe sendInForm(number, text, withID: withID)
+        withExtendedLifetime(event) {}
+    }
+
+    /// Sends data that is laid out as a `LongEvent`, whatever form the stream has.
+    mutating func sendData(_ number: UInt32, _ event: SharedBytes, withID: Bool) {
         let frame = unsafe live.subscribers.frames.make(of: event)
         let count = event.count
         let format = unsafe live.subscribers.slots.place(number).pointee.format
@@ -199,7 +217,7 @@ extension Shard {
     /// follow. The next output ends the message.
     mutating func sendEvent(unended text: UnsafeRawBufferPointer, _ number: UInt32) {
         let stream = unsafe live.subscribers.slots.place(number)
-        if unsafe stream.pointee.format == .webSocket {
+        if unsafe stream.pointee.format == .webSocket || stream.pointee.flags.contains(.hasForm) {
             return unsafe sendEvent(number, text, withID: false)
         }
         sendEvent(number, capacity: text.count + EventStream.dataOverhead) { shard, writer in

@@ -30,6 +30,8 @@ extension Shard {
     struct Listener {
         var credential = Credential()
         var needsToken = false
+        var form = StreamForm()
+        var holds: [StreamHold] = []
         /// The reply's head waits for the keys' shards, which know the owners of the records.
         var mustAsk = false
         var skipsInitial = false
@@ -76,6 +78,7 @@ extension Shard {
         metrics.counters.streamsOpened &+= 1
         metrics.counters.streamsOpen &+= 1
         limitSendBuffer(line)
+        if !listener.form.isUsual { setForm(listener.form, of: number) }
 
         let resume = resumption(number, listener)
         // If missed changes can't be replayed, the client gets the present state, even if it asked
@@ -101,6 +104,7 @@ extension Shard {
             sendControl(number, "reset")
             metrics.counters.streamsReset &+= 1
         }
+        beginHolds(number, listener.holds)
         setStreamDeadline(line, number)
         askNext(number)
     }
@@ -309,6 +313,7 @@ extension Shard {
     mutating func sendHeadIfChecked(_ number: UInt32) {
         let stream = unsafe live.subscribers.slots.place(number)
         guard unsafe stream.pointee.flags.contains(.headWaits) else { return }
+        guard holds(of: number).allSatisfy({ $0.request == nil }) else { return }
         var listener = unsafe stream.pointee.firstSubscription
         while listener != TopicIndex.none, live.subscribers.topics.topic(of: listener).isKey {
             let subscription = unsafe live.subscribers.topics.subscription(listener)
@@ -316,7 +321,6 @@ extension Shard {
             guard state.isChecked || state.isLive else { return }
             listener = unsafe subscription.pointee.nextOfStream
         }
-        unsafe stream.pointee.flags.remove(.headWaits)
         listener = unsafe stream.pointee.firstSubscription
         while listener != TopicIndex.none {
             let subscription = unsafe live.subscribers.topics.subscription(listener)
@@ -324,21 +328,21 @@ extension Shard {
             if state.isChecked { unsafe subscription.pointee.state = state.waiting.rawValue }
             listener = unsafe subscription.pointee.nextOfStream
         }
-        let index = unsafe stream.pointee.connection
-        guard hasReplyRoom(transport.line(index)) else { return close(transport.line(index)) }
-        var shape: ReplyShape = []
-        if unsafe stream.pointee.format == .bare { shape.insert(.version10) }
-        if unsafe stream.pointee.flags.contains(.crossOrigin) { shape.insert(.crossOrigin) }
-        writeStreamHead(transport.line(index), shape)
+        unsafe sendWaitingHead(stream)
     }
 
-    /// The client may not read a record that it wants to subscribe to.
-    mutating func refuseStream(_ number: UInt32) {
+    private mutating func sendWaitingHead(_ stream: UnsafeMutablePointer<Subscriber>) {
+        unsafe stream.pointee.flags.remove(.headWaits)
+        let line = unsafe transport.line(stream.pointee.connection)
+        guard hasReplyRoom(line) else { return close(line) }
+        unsafe writeStreamHead(line, stream.pointee.shape)
+    }
+
+    /// The client may not read a record that it wants to subscribe to, or may not hold one.
+    mutating func refuseStream(_ number: UInt32, _ refusal: RequestRefusal? = nil) {
         let stream = unsafe live.subscribers.slots.place(number)
         let index = unsafe stream.pointee.connection
-        var shape: ReplyShape = []
-        if unsafe stream.pointee.format == .bare { shape.insert(.version10) }
-        if unsafe stream.pointee.flags.contains(.crossOrigin) { shape.insert(.crossOrigin) }
+        var shape = unsafe stream.pointee.shape
         dropStream(transport.line(index))
         let line = transport.line(index)
         if shape.contains(.version10) {
@@ -346,9 +350,14 @@ extension Shard {
             shape.insert(.closes)
         }
         guard hasReplyRoom(line) else { return close(line) }
-        replyError(
-            line, shape, .forbidden,
-            "Another user owns this record, and only owners may read this table")
+        if refusal?.status == .serviceUnavailable {
+            replyFarewell(line, shape)
+        } else {
+            replyError(
+                line, shape, refusal?.status ?? .forbidden,
+                refusal?.sentence
+                    ?? "Another user owns this record, and only owners may read this table")
+        }
         settle(line)
     }
 
@@ -408,7 +417,8 @@ extension Shard {
         }
         let stream = unsafe live.subscribers.slots.place(number)
         guard unsafe !stream.pointee.flags.contains(.ended) else { return }
-        unsafe stream.pointee.flags.remove(.headWaits)
+        if unsafe stream.pointee.flags.contains(.headWaits) { unsafe sendWaitingHead(stream) }
+        guard line.state == .open else { return }
         if goesAway {
             let milliseconds = retryOfAll()
             sendEvent(number, capacity: 32) { EventStream.retry(milliseconds, into: &$1) }
@@ -441,6 +451,7 @@ extension Shard {
         let stream = unsafe live.subscribers.slots.place(number)
         stopListening(number)
         releasePieces(number)
+        if unsafe stream.pointee.flags.contains(.hasForm) { setForm(nil, of: number) }
         unsafe stream.pointee.positions?.deallocate()
         live.subscribers.slots.give(number)
         line.stream = .none
@@ -451,6 +462,9 @@ extension Shard {
 
     mutating func stopListening(_ number: UInt32) {
         let stream = unsafe live.subscribers.slots.place(number)
+        if unsafe stream.pointee.flags.contains(.holdsKeys) {
+            releaseHolds(of: number) { _ in true }
+        }
         var listener = unsafe stream.pointee.firstSubscription
         while listener != TopicIndex.none {
             let subscription = unsafe live.subscribers.topics.subscription(listener)
@@ -492,6 +506,7 @@ extension Shard {
                 transport.line(index).state == .open
             else { continue }
             let stream = unsafe live.subscribers.slots.place(number)
+            if endIfHoldsAreLost(transport.line(index), number) { continue }
             var isClosed = false
             var listener = unsafe stream.pointee.firstSubscription
             while listener != TopicIndex.none {

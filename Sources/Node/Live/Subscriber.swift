@@ -1,3 +1,4 @@
+import HTTPAPI
 import Accounts
 import Keyspace
 
@@ -28,6 +29,9 @@ import Keyspace
         /// Its client asked for no initial records.
         static let skipsInitial = Flags(rawValue: 1 << 5)
         static let crossOrigin = Flags(rawValue: 1 << 6)
+        /// It has an entry in `Live.forms`, or has had one in `Live.holds`.
+        static let hasForm = Flags(rawValue: 1 << 14)
+        static let holdsKeys = Flags(rawValue: 1 << 15)
         /// The last message has no end yet, because its id may still follow.
         static let isUnended = Flags(rawValue: 1 << 9)
         /// The first queued part is partly sent, so its rest must follow directly.
@@ -44,6 +48,8 @@ import Keyspace
     let connection: UInt32
     let serial: UInt32
     var format: Format
+    /// With `crossOrigin`: see `ReplyShape.origin`.
+    var origin: UInt8 = 0
     var flags: Flags
     /// The one shard that all of its topics are on, or `spansShards`.
     var shard: UInt16
@@ -68,6 +74,15 @@ import Keyspace
     var seq: UInt64 = 0
     /// The last change received from each shard, if the topics are on several.
     var positions: UnsafeMutablePointer<UInt64>? = nil
+}
+
+extension Subscriber {
+    /// The shape of a reply whose head has waited.
+    var shape: ReplyShape {
+        var shape: ReplyShape = flags.contains(.crossOrigin) ? ReplyShape(origin: origin) : []
+        if format == .bare { shape.insert(.version10) }
+        return shape
+    }
 }
 
 /// The meaning of a subscription's `state`: whether it is live, and what it requests.

@@ -425,6 +425,7 @@ extension Shard {
         case .command: unsafe receiveCommand(message, from: shard)
         case .order: unsafe receiveOrder(message, from: shard)
         case .survey: unsafe receiveSurvey(message)
+        case .task: unsafe receiveTask(message)
         case .commandReply: unsafe receiveReply(message, from: shard)
         case .hold: unsafe receiveLockRequest(message, from: shard)
         case .release: unsafe releaseLocks(message.load(as: Message.Release.self).transaction)

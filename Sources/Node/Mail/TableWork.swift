@@ -13,6 +13,8 @@ import Keyspace
         case get, put, patch, delete
         /// Whether a put would be allowed: the first step of a put of many keys.
         case check
+        /// Sends a message that is not stored to the key's listeners.
+        case publish
         /// How many subscribers the key has.
         case listeners
         /// Adds counts to a user's usage history.
@@ -99,6 +101,7 @@ enum Message {
         case forgetLogin
         case order
         case survey
+        case task
         case listen
         case ask
         case catchUpPage

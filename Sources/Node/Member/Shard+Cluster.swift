@@ -130,6 +130,9 @@ extension Shard {
         case .topology: publishTopology()
         case .countSubscribers(let table, let key, let id, let asker):
             sendSubscriberCount(table, key, id: id, to: asker)
+        case .message(let message):
+            peers.exchange.mergingBytes.subtract(message.byteCount, ordering: .relaxed)
+            receive(message)
         case .published(let channel, let message, let isSharded):
             peers.exchange.mergingBytes.subtract(
                 ClusterExchange.publishedBytes(channel, message), ordering: .relaxed)
@@ -228,6 +231,7 @@ extension Shard {
                 store.outbox.isMerging = true
             }
         }
+        let formerMark = table == ReservedTable.holds ? store.storedMark(key) : nil
         let isSplice = record.kind == .spliced && !incoming.isTombstone
         let applied =
             isSplice
@@ -239,6 +243,10 @@ extension Shard {
         // record.
         if isSplice, applied == .outOfMemory, record.valueKind.hasMembers {
             store.keyspace.forget(key, upTo: record.stamp)
+        }
+        if applied == .taken, table == ReservedTable.holds {
+            if let formerMark { store.note(mark: formerMark, isStored: false) }
+            if let mark = store.storedMark(key) { store.note(mark: mark, isStored: true) }
         }
         if applied == .taken, table < ReservedTable.count { takeEffect(record, in: table) }
     }

@@ -38,16 +38,7 @@ extension Shard {
     /// Notes a request that is refused before it is routed. False: no note was needed.
     mutating func beginNote(_ line: Line, unserved raw: UnsafeRawBufferPointer?) -> Bool {
         guard settings.logsRefusals, !metrics.notes.isOpen else { return false }
-        let input = line.input
-        var bytes =
-            unsafe raw
-            ?? UnsafeRawBufferPointer(
-                start: input.base?.advanced(by: Int(input.start)), count: input.count)
-        if let arriving = unsafe line.arriving {
-            unsafe bytes = unsafe UnsafeRawBufferPointer(
-                start: arriving.pointee.headBytes, count: Int(arriving.pointee.head.headByteCount))
-        }
-        unsafe begin(RequestNote(requestLine: bytes), line)
+        unsafe begin(RequestNote(requestLine: unserved(line, raw)), line)
         return true
     }
 

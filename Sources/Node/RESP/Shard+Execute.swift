@@ -81,7 +81,7 @@ extension Shard {
         into out: inout RESPWriter
     ) {
         switch facts.command {
-        case .publish: publish(words, into: &out)
+        case .publish: publish(words, context.asker, into: &out)
         case .pubsub: pubsubCommand(words, into: &out)
         case .spublish: publishSharded(words, into: &out)
         case .slowlog: slowLog(words, into: &out)

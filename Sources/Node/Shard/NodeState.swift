@@ -40,6 +40,7 @@ import Synchronization
     let blockedClients = Atomic<Int>(0)
     let refusalLines = Guarded(LineAllowance())
     let scripts = Scripts()
+    let heldKeys = HeldKeys()
     let options = LiveOptions()
     /// Shared state of the Redis server commands: SLOWLOG, MONITOR, CLIENT PAUSE, CONFIG SET.
     let redisAdmin = RedisAdminState()

@@ -1,3 +1,4 @@
+import HTTPAPI
 import HTTP2
 import Keyspace
 import Wire
@@ -26,8 +27,7 @@ import Wire
     var pipelineDepthMax: UInt32 = 1024
     /// Unsent bytes that one stream may hold.
     var streamBufferBytes = 256 * 1024
-    var corsOrigin = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-    var allowsAnyOrigin = true
+    var origins = CrossOrigins("*")
     /// The URL of this node as a JSON string.
     var nodeAddress = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// Whether only this machine can reach the listeners.

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Accounts
 import Buffers
 import Glibc
@@ -497,8 +498,7 @@ public enum Node {
         settings.pipelineDepthMax = UInt32(clamping: configuration.pipelineDepthMax)
         settings.heartbeatMs = UInt64(configuration.heartbeatMs)
         settings.streamBufferBytes = configuration.streamBufferBytes
-        unsafe settings.corsOrigin = unsafe kept(configuration.corsOrigin)
-        settings.allowsAnyOrigin = configuration.corsOrigin == "*"
+        settings.origins = CrossOrigins(configuration.corsOrigin)
         return settings
     }
 

@@ -23,6 +23,7 @@ extension Shard {
         unsafe store.open(
             loaded.keyspace, loaded.writer, waker: state.pointee.wakers[number],
             evicts: state.pointee.options.evicts)
+        store.readMarks()
         measureKeyspace()
         store.durability.countTakenOver()
         if !isLoading { resumeAwaitingStreams() }

@@ -73,13 +73,15 @@ extension Shard {
         case .keys: return unsafe list(line, session, request, work)
         case .subscribe: return unsafe subscribe(line, session, request)
         case .unsubscribe: return unsubscribe(line, request)
+        case .hold: return unsafe hold(line, session, request)
+        case .release: return releaseHold(line, request)
         case .get: break
-        case .put, .delete:
+        case .put, .delete, .publish:
             if !asker.isSignedIn {
                 return unsafe sendError(
                     line, id: request.id, .unauthorized, session.pointee.tokenRefusal)
             }
-            work.kind = request.operation == .put ? .put : .delete
+            work.kind = request.operation == .delete ? .delete : .put
         }
         if unsafe request.value.count > store.limits.valueBytesMax {
             return unsafe sendError(
@@ -101,7 +103,12 @@ extension Shard {
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
 
         let id = unsafe request.id
-        switch submit(work, from: line, ticket: { unsafe $0.ask(line, session, id) }) {
+        // A message is checked like a put, but the cluster has nothing to agree on.
+        let isMessage = request.operation == .publish
+        if isMessage { work.kind = .publish }
+        switch submit(
+            work, from: isMessage ? nil : line, ticket: { unsafe $0.ask(line, session, id) })
+        {
         case .done(let outcome):
             if outcome.position > 0 { line.revealedTurn = turn.number }
             unsafe sendSocketAnswer(line, id, outcome)
@@ -186,6 +193,7 @@ extension Shard {
             unsafe stream.pointee.flags.remove(.isExpiring)
         }
         unsafe sendSocketAnswer(line, request.id, .ok)
+        if case .events(let number) = line.stream, endIfHoldsAreLost(line, number) { return }
         settle(line)
     }
 
@@ -204,7 +212,7 @@ extension Shard {
     // MARK: Operations in flight
 
     /// Reserves a pending-reply slot for an operation that is answered later. Returns its ticket.
-    private mutating func ask(
+    mutating func ask(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ id: UnsafeRawBufferPointer
     ) -> UInt64 {

@@ -101,10 +101,10 @@ extension Shard {
     /// Whether the page's origin may connect. Every origin may, unless `--cors-origin` restricts
     /// them. The node's own pages always may.
     private mutating func mayOpen(_ request: borrowing Request) -> Bool {
-        guard !settings.allowsAnyOrigin, let origin = unsafe request.field(.origin) else {
+        guard !settings.origins.allowsAny, let origin = unsafe request.field(.origin) else {
             return true
         }
-        if unsafe origin.elementsEqual(settings.corsOrigin) { return true }
+        if unsafe settings.origins.number(of: origin) > 0 { return true }
         guard let host = unsafe request.field(.host) else { return false }
         let scheme = unsafe origin.bytes.begins(with: "https://") ? 8 : 7
         return unsafe (origin.bytes.begins(with: "http://") || scheme == 8)

@@ -86,7 +86,7 @@ extension Shard {
     }
 
     /// Checks the query and the body, which needs no record. Nil: both are valid.
-    private mutating func prepare(
+    mutating func prepare(
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, sentence: ErrorText)? {
         guard work.kind == .put || work.kind == .patch else { return nil }
@@ -181,6 +181,7 @@ extension Shard {
         store.keyspace.sparesReserve = work.asker.rights.contains(.sparesReserve)
         defer { store.keyspace.sparesReserve = false }
         switch work.kind {
+        case .publish: return publish(work, isJSON: true)
         case .check: return Outcome(status: .ok, body: .none)
         case .get, .put, .listeners: break
         case .addUse: return addUse(work, command)

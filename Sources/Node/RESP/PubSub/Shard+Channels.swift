@@ -203,8 +203,9 @@ extension Shard {
     // MARK: Publishing
 
     /// Delivers a message to this shard's subscribers, and replies with their number.
-    mutating func publish(_ words: RESPWords, into out: inout RESPWriter) {
-        out.integer(unsafe deliver(words[1], words[2]) { _ in true })
+    mutating func publish(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter) {
+        if unsafe Self.isTopicChannel(words[1]) { return publishToTopic(words, asker, into: &out) }
+        out.integer(unsafe deliver(words[1], words[2]) { _, _ in true })
         // Every shard runs this, so only one of them forwards the message to the other nodes.
         if number == 0 { unsafe publishToNodes(words[1], words[2], isSharded: false) }
     }
@@ -213,9 +214,11 @@ extension Shard {
     mutating func deliverPublished(
         _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer, isSharded: Bool
     ) {
+        // A node of an earlier version has not checked the sender's rights.
+        guard unsafe isSharded || !Self.isTopicChannel(channel) else { return }
         _ =
             unsafe isSharded
-            ? deliverSharded(channel, message) : deliver(channel, message) { _ in true }
+            ? deliverSharded(channel, message) : deliver(channel, message) { _, _ in true }
     }
 
     /// SPUBLISH: delivers a message to this shard's SSUBSCRIBE clients, and replies with their
@@ -253,13 +256,13 @@ extension Shard {
         // A client whose credential names topics gets no keyspace notifications, because they cover
         // all keys.
         _ = unsafe deliver(words[1], words[2]) {
-            rules.reading($0).covers(recordOf: owner, for: $0, isNamed: false)
+            rules.reading($1).covers(recordOf: owner, for: $1, isNamed: false)
         }
     }
 
-    private mutating func deliver(
+    mutating func deliver(
         _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer,
-        where mayRead: (Asker) -> Bool
+        where mayRead: (inout Shard, Asker) -> Bool
     ) -> Int {
         guard unsafe !resp.pointee.channels.isEmpty else { return 0 }
         var delivered = 0
@@ -267,7 +270,9 @@ extension Shard {
         while next != Channels.none {
             let index = unsafe resp.pointee.channels.connection(of: next)
             next = unsafe resp.pointee.channels.subscription(after: next)
-            guard index != Channels.none, mayRead(asker(on: transport.line(index))) else {
+            guard index != Channels.none, case let reader = asker(on: transport.line(index)),
+                mayRead(&self, reader)
+            else {
                 continue
             }
             push(to: transport.line(index)) { out in
@@ -289,7 +294,9 @@ extension Shard {
             while next != Channels.none {
                 let index = unsafe resp.pointee.channels.connection(of: next)
                 next = unsafe resp.pointee.channels.subscription(after: next)
-                guard index != Channels.none, mayRead(asker(on: transport.line(index))) else {
+                guard index != Channels.none, case let reader = asker(on: transport.line(index)),
+                    mayRead(&self, reader)
+                else {
                     continue
                 }
                 push(to: transport.line(index)) { out in

@@ -73,6 +73,8 @@ extension Shard {
         var context = run.context
         context.version = run.machine.version
         switch facts.command {
+        case .publish where unsafe Self.isTopicChannel(words[1]):
+            return RESPText.error("ERR a request on a strong table can't publish to __topic__:")
         case .publish, .spublish:
             let bytes = messages.reduce(unsafe words[2].count) {
                 $0 + $1.channel.count + $1.text.count + MemoryLayout<DraftedMessage>.stride

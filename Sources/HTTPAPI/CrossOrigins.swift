@@ -1,0 +1,50 @@
+public import Wire
+
+/// The web origins of `--cors-origin`.
+///
+/// A page of a named origin may send credentials, as htmx always does. Browsers do not allow that
+/// with `*`. The node reads no cookies, so credentials give such a page nothing.
+public struct CrossOrigins: Sendable {
+    public let allowsAny: Bool
+    private let named: [[UInt8]]
+
+    /// `list` has origins or `*`, separated by commas.
+    public init(_ list: String) {
+        let items = list.split(separator: ",")
+        allowsAny = items.contains("*")
+        named = items.filter { $0 != "*" }.map { Array($0.lowercased().utf8) }
+    }
+
+    /// The place of an origin in the list, from 1; 0 if it is not named.
+    public func number(of origin: UnsafeRawBufferPointer?) -> UInt8 {
+        guard let origin = unsafe origin,
+            let place = named.firstIndex(where: { unsafe origin.elementsEqual($0) })
+        else { return 0 }
+        return UInt8(place + 1)
+    }
+
+    /// The same for a head that could not be parsed, so that its page can read the refusal.
+    public func number(inHead bytes: UnsafeRawBufferPointer) -> UInt8 {
+        if named.isEmpty { return 0 }
+        let lines = unsafe Array(bytes.prefix(16 * 1024)).split(separator: 0x0A)
+        for line in lines.prefix(while: { $0.count > 1 })
+        where line.lazy.map({ $0 | 0x20 }).starts(with: "origin:".utf8) {
+            return unsafe line.dropFirst(7).filter { $0 > 0x20 }.withUnsafeBytes {
+                unsafe number(of: $0)
+            }
+        }
+        return 0
+    }
+
+    /// Writes the header fields that let the origin with this number read a reply.
+    public func allow(_ number: UInt8, into writer: inout ByteWriter) {
+        if number > 0 {
+            HTTPReplyHead.begin("Access-Control-Allow-Origin", into: &writer)
+            unsafe named[Int(number) - 1].withUnsafeBytes { unsafe writer.write($0) }
+            HTTPReplyHead.field("Access-Control-Allow-Credentials", "true", into: &writer)
+        } else if allowsAny {
+            HTTPReplyHead.field("Access-Control-Allow-Origin", "*", into: &writer)
+        }
+        if !named.isEmpty { HTTPReplyHead.field("Vary", "Origin", into: &writer) }
+    }
+}

@@ -1,0 +1,149 @@
+import Cluster
+import Keyspace
+import Machine
+import Storage
+import Wire
+
+/// Held keys on the shard of the key: counts their holders, and carries out the steps of `Hold`.
+extension Shard {
+    /// How long one turn works on holds.
+    private static var holdsNsMax: UInt64 { 500_000 }
+    /// How soon a write is tried again that the disk, the memory or the cluster has refused.
+    private static var holdRetryMs: Int64 { 1000 }
+    /// How often a member of a cluster looks which others are alive.
+    private static var outlookEveryMs: Int64 { 250 }
+    /// After a longer pause of the process, marks of other nodes may still be on their way.
+    private static var pauseMsMax: Int64 { 2000 }
+
+    /// Whether a stream holds a key now, on any living node. The linger does not count.
+    mutating func isHeld(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Bool {
+        unsafe state.pointee.heldKeys.contains(store.keyspace.hashing.hash(table, key))
+    }
+
+    /// Adds a holder. `then` gets nil once the record exists, or else the refusal.
+    mutating func addHolder(
+        of name: RecordName, _ asker: Asker, _ terms: HoldMark.Terms,
+        then: @escaping (inout Shard, Outcome?) -> Void
+    ) {
+        let hash = store.hash(of: name)
+        let check = unsafe name.key.withUnsafeBytes { key in
+            unsafe runWork(
+                TableWork(kind: .check, asker: asker, table: name.table, hash: hash, key: key))
+        }
+        if check.mustWait || (hasLocks && mustWait(hash)) {
+            return runLater(on: number) { $0.addHolder(of: name, asker, terms, then: then) }
+        }
+        guard check.status == .ok else { return then(&self, check) }
+        if store.isInCluster, let refusal = writeRefusal { return then(&self, refusal) }
+        store.feed.hasSubscribers = true
+        store.feed.holds.join(name, hash, terms)
+        renewOutlook()
+        let finish = { (shard: inout Shard, status: Reply.Status) in
+            if status.isDone { return then(&shard, nil) }
+            shard.store.feed.holds.leave(hash)
+            then(&shard, shard.refusal(ofHold: status))
+        }
+        // The mark comes first. A record without one would stay for ever after a crash.
+        if let mark = store.feed.holds.missingMark(hash),
+            case let status = store.write(mark, of: mark.origin, for: name), !status.isDone
+        {
+            return finish(&self, status)
+        }
+        unsafe state.pointee.heldKeys.set(hash, isHeld: true)
+        writeHeld(name, { $0.keep(name, terms) }, then: finish)
+    }
+
+    private mutating func refusal(ofHold status: Reply.Status) -> Outcome {
+        switch status {
+        case .outOfMemory: .outOfMemory
+        case .overQuota: .error(.insufficientStorage, "The record would exceed its owner's quota")
+        default: .error(.serviceUnavailable, "The node can't write the held record now: try again")
+        }
+    }
+
+    mutating func removeHolder(of name: RecordName) {
+        let hash = store.hash(of: name)
+        store.feed.holds.leave(hash)
+    }
+
+    /// Takes the steps that are due.
+    @inline(never)
+    mutating func tendHolds() {
+        guard let dueMs = store.feed.holds.dueMs, dueMs <= turn.wallMs else { return }
+        renewOutlook()
+        let endNs = Clock.monotonicNs() + Self.holdsNsMax
+        while Clock.monotonicNs() < endNs, let hash = store.feed.holds.nextDue(at: turn.wallMs) {
+            if let hold = store.feed.holds[hash] { tend(hold, hash) }
+            unsafe state.pointee.heldKeys.set(hash, isHeld: store.feed.holds.isHeld(hash))
+        }
+        announceChanges()
+    }
+
+    private mutating func renewOutlook() {
+        var outlook = holdOutlook
+        if takesNoStreams || isLoading { outlook.mayEnd = false }
+        let isLate = store.feed.holds.lookDueMs.map { turn.wallMs > $0 + Self.pauseMsMax } ?? false
+        store.feed.holds.look(outlook, isAnew: isLate, at: turn.wallMs)
+        store.feed.holds.lookDueMs = store.isInCluster ? turn.wallMs + Self.outlookEveryMs : nil
+    }
+
+    private mutating func tend(_ hold: Hold, _ hash: UInt64) {
+        let name = hold.name
+        let step = store.feed.holds.step(
+            of: hold, hasRecord: store.record(named: name) != nil, at: turn.wallMs)
+        if case .wait(let untilMs) = step { return store.feed.holds.schedule(hash, atMs: untilMs) }
+        // A write that succeeds makes the hold due again at once.
+        store.feed.holds.schedule(hash, atMs: turn.wallMs + Self.holdRetryMs)
+        if isLoading || (hasLocks && mustWait(hash)) { return }
+        if store.isInCluster, writeRefusal != nil { return }
+        switch step {
+        case .wait: break
+        case .write(let mark): _ = store.write(mark, of: mark.origin, for: name)
+        case .unmark: _ = store.write(nil, of: store.outbox.origin, for: name)
+        case .keep(let terms):
+            writeHeld(name) {
+                $0.keep(name, terms)
+            } then: { shard, status in
+                guard status.isDone || status == .notOwner else { return }
+                shard.store.feed.holds.change(hash) { $0.needsRecord = false }
+            }
+        case .end:
+            writeHeld(name) {
+                $0.end(name, hold.marks)
+            } then: { shard, status in
+                guard status.isDone else { return }
+                for mark in hold.marks where shard.store.feed.holds[hash]?.has(mark) == true {
+                    _ = shard.store.write(nil, of: mark.origin, for: name)
+                }
+            }
+        }
+    }
+
+    /// Changes a held record: at once, or in a strong table when the cluster has agreed.
+    private mutating func writeHeld(
+        _ name: RecordName, _ write: @escaping (inout Store) -> Reply.Status,
+        then: @escaping (inout Shard, Reply.Status) -> Void
+    ) {
+        guard store.isStrong(name.table) else {
+            let status = write(&store)
+            announceChanges()
+            return then(&self, status)
+        }
+        let hash = store.hash(of: name)
+        store.feed.holds.change(hash) { $0.pendingWrites += 1 }
+        let finish = { (shard: inout Shard, status: Reply.Status) in
+            shard.store.feed.holds.change(hash) { $0.pendingWrites -= 1 }
+            if !status.isDone {
+                shard.store.feed.holds.schedule(hash, atMs: shard.turn.wallMs + Self.holdRetryMs)
+            }
+            then(&shard, status)
+        }
+        let request = StrongRequest([name], writes: true) { shard in
+            let status = write(&shard.store)
+            return { finish(&$0, status) }
+        } fail: { shard, _ in
+            finish(&shard, .unwritable)
+        }
+        propose(request, bytes: name.key.count, on: number)
+    }
+}

@@ -1,0 +1,68 @@
+import Cluster
+import HTTPAPI
+import Keyspace
+import RedisCommands
+import Storage
+import Wire
+
+/// The channels `__topic__:table/key`, which Redis clients share with the listeners of a key. The
+/// table's rules hold for them.
+extension Shard {
+    private static var topicPrefix: StaticString { "__topic__:" }
+
+    static func isTopicChannel(_ channel: UnsafeRawBufferPointer) -> Bool {
+        unsafe channel.bytes.begins(with: topicPrefix)
+    }
+
+    /// PUBLISH, which every shard runs. The key's shard sends the message, and each shard counts its
+    /// own subscribers.
+    mutating func publishToTopic(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter) {
+        guard let path = unsafe RecordPath(Array(words[1][Self.topicPrefix.utf8CodeUnitCount...]))
+        else { return out.error("ERR the name of this channel is __topic__:TABLE/KEY") }
+        guard !isLoading else { return out.error("LOADING the node is still loading") }
+        let table = unsafe path.table.withUnsafeBytes {
+            unsafe store.table($0, for: asker, writes: true)
+        }
+        guard let table else { return out.error(RedisError.noPermission) }
+        unsafe path.key.withUnsafeBytes { key in
+            var count = 0
+            _ = unsafe deliver(words[1], key) { shard, reader in
+                if unsafe shard.store.reading(table, reader).covers(key, of: asker.author) {
+                    count += 1
+                }
+                return false
+            }
+            guard unsafe store.shard(of: key, in: table) == number else {
+                return out.integer(count)
+            }
+            var work = unsafe TableWork(
+                kind: .check, asker: asker, table: table,
+                hash: store.keyspace.hashing.hash(table, key), key: key)
+            var outcome = runWork(work)
+            unsafe work.value = unsafe words[2]
+            if outcome.status == .ok { outcome = publish(work, isJSON: false) }
+            switch outcome.status {
+            case .accepted: out.integer(count)
+            case .contentTooLarge: out.error("ERR a message to a topic has at most 64 KiB")
+            case .serviceUnavailable: out.error("TRYAGAIN too many messages wait for delivery")
+            default: out.error(RedisError.noPermission)
+            }
+        }
+    }
+
+    /// Delivers a message to those of this shard's subscribers that could read it as a record.
+    mutating func deliverToChannel(
+        _ message: TopicMessage, in table: TableNumber, by owner: Principal
+    ) {
+        guard unsafe !resp.pointee.channels.isEmpty else { return }
+        let start = Array("\(Self.topicPrefix)".utf8) + message.table + [UInt8(ascii: "/")]
+        unsafe (start + message.key).withUnsafeBytes { channel in
+            let key = unsafe UnsafeRawBufferPointer(rebasing: channel[start.count...])
+            unsafe message.value.withUnsafeBytes { value in
+                _ = unsafe deliver(channel, value) {
+                    unsafe $0.store.reading(table, $1).covers(key, of: owner)
+                }
+            }
+        }
+    }
+}
