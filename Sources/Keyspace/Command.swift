@@ -187,7 +187,7 @@ public struct Reply {
     public var number: Int
 
     @inlinable
-    init(
+    public init(
         _ status: Status, _ record: Record? = nil, position: CommitPosition = 0, number: Int = 0
     ) {
         self.status = status

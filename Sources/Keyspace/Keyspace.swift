@@ -144,6 +144,9 @@ public struct Keyspace: ~Copyable {
     var scheduleBytes = 0
     /// When `nextDueFields` next returns a hash; `.max` is never.
     public internal(set) var nextFieldEndMs = Int64.max
+    /// The earlier of `nextFieldEndMs` and `sweepDueMs`, so that a turn compares only one time.
+    public internal(set) var nextTaskMs = Int64.max
+    let logNotes: UnsafeMutablePointer<LogNotes>
     private let region: Region
 
     /// Creates an empty keyspace. Throws if the kernel refuses the address space.
@@ -203,6 +206,8 @@ public struct Keyspace: ~Copyable {
         unsafe changes = .allocate(capacity: Keyspace.removalsPerCallMax + 2)
         unsafe fieldSchedule = .allocate(capacity: 1)
         unsafe fieldSchedule.initialize(to: FieldSchedule())
+        unsafe logNotes = .allocate(capacity: 1)
+        unsafe logNotes.initialize(to: LogNotes())
         tracksRecency = settings.eviction == .lru
         random = settings.seed | 1
     }
@@ -211,6 +216,7 @@ public struct Keyspace: ~Copyable {
         unsafe tables.deallocate()
         unsafe changes.deallocate()
         unsafe fieldSchedule.deinitialize(count: 1).deallocate()
+        unsafe logNotes.deinitialize(count: 1).deallocate()
     }
 
     // MARK: Reading
@@ -291,9 +297,12 @@ public struct Keyspace: ~Copyable {
 
     static let endsSecondsMax: Int64 = 1 << 40
 
-    /// Whether a table is internal to the node, such as the table of accounts.
+    /// Whether a table is internal to the node, such as the table of accounts. The parts of logs
+    /// are users' data, and may not take the reserve.
     @inline(__always)
-    func isOwn(_ table: TableNumber) -> Bool { table < settings.ownTables }
+    func isOwn(_ table: TableNumber) -> Bool {
+        table < settings.ownTables && table != LogParts.table
+    }
 
     /// The shard's resident memory: segments, pages and all other parts, whether in use, garbage or
     /// kept for reuse.
@@ -335,9 +344,12 @@ public struct Keyspace: ~Copyable {
         case .delete: return delete(command, at: now)
         case .expire: return expire(command, at: now)
         case .splice:
-            if command.value.kind.hasMembers { return edit(command, at: now) }
-            return command.value.kind == .bytes
-                ? spliceBytes(command, at: now) : splice(command, at: now)
+            switch command.value.kind {
+            case .hash, .set, .sortedSet: return edit(command, at: now)
+            case .bytes: return spliceBytes(command, at: now)
+            case .json, .list: return splice(command, at: now)
+            case .log: return editLog(command, at: now)
+            }
         case .touch:
             guard let record = get(command.key, at: now) else { return Reply(.missing) }
             return Reply(.found, record)

@@ -103,6 +103,7 @@ extension Keyspace {
             switch kind {
             case .bytes, .json: roomExpected(splice, before: before)
             case .list: unsafe Record.fixedBytes + 32 + key.bytes.count + 2 * (before + inserted)
+            case .log: roomForLogEdit(splice)
             default: roomForEdits(inserted, before: before)
             }
         begin(expecting: room)
@@ -116,6 +117,7 @@ extension Keyspace {
             ref = end(ref, of: key, at: incoming.expiresAt)
             guard ref != 0 else { return .outOfMemory }
         }
+        if kind == .log { return applyLogEdit(incoming, splice, over: ref, isLogged: isLogged) }
         if kind.hasMembers {
             return unsafe applyEdits(incoming, splice.inserted, over: ref, isLogged: isLogged)
         }

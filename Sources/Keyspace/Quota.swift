@@ -56,12 +56,15 @@ import Invariant
 
     @inline(never)
     func add(_ record: Record) {
-        count(Amount(keys: 1, bytes: record.keyCount + record.valueCount), for: record.owner)
+        count(
+            Amount(keys: 1, bytes: record.keyCount + record.valueCount), for: record.owner, record)
     }
 
     @inline(never)
     func remove(_ record: Record) {
-        count(Amount(keys: -1, bytes: -record.keyCount - record.valueCount), for: record.owner)
+        count(
+            Amount(keys: -1, bytes: -record.keyCount - record.valueCount), for: record.owner, record
+        )
     }
 
     /// Accounts for a new value over a record or a tombstone. This is one step, so that no other
@@ -69,15 +72,18 @@ import Invariant
     @inline(never)
     func replace(_ old: Record, owner: Principal, valueBytes: Int) {
         if !old.isTombstone, old.owner == owner {
-            return count(Amount(keys: 0, bytes: valueBytes - old.valueCount), for: owner)
+            return count(Amount(keys: 0, bytes: valueBytes - old.valueCount), for: owner, old)
         }
         if !old.isTombstone { remove(old) }
-        count(Amount(keys: 1, bytes: old.keyCount + valueBytes), for: owner)
+        count(Amount(keys: 1, bytes: old.keyCount + valueBytes), for: owner, old)
     }
 
-    private func count(_ more: Amount, for owner: Principal) {
+    /// The parts of a log count with their bytes, but not as keys.
+    private func count(_ more: Amount, for owner: Principal, _ record: Record) {
         guard let place = unsafe place(of: owner) else { return }
-        if more.keys != 0 { unsafe keyspace_counter_add(place, more.keys) }
+        if more.keys != 0, record.table != LogParts.table {
+            unsafe keyspace_counter_add(place, more.keys)
+        }
         if more.bytes != 0 { unsafe keyspace_counter_add(place + 1, more.bytes) }
     }
 
@@ -106,7 +112,7 @@ extension Keyspace {
             if more.bytes <= 0 { return false }
         }
         if live == nil {
-            more.keys = 1
+            more.keys = command.key.table == LogParts.table ? 0 : 1
             more.bytes += unsafe command.key.bytes.count
         }
         var owner = command.principal
@@ -131,7 +137,7 @@ extension Keyspace {
         for ref in alive {
             let record = records[ref]
             var amount = owned[record.owner] ?? Quota.Amount(keys: 0, bytes: 0)
-            amount.keys += 1
+            if record.table != LogParts.table { amount.keys += 1 }
             amount.bytes += record.keyCount + record.valueCount
             owned[record.owner] = amount
         }

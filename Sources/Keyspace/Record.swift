@@ -1,7 +1,7 @@
 import Glibc
 
 /// The type of a value. The first three are stored in two bits of the record. The others are
-/// collections, which store their kind in the value's first byte.
+/// collections and logs, which store their kind in the value's first byte.
 public enum ValueKind: UInt8, Sendable {
     /// JSON text as it was sent.
     case json = 0
@@ -13,12 +13,14 @@ public enum ValueKind: UInt8, Sendable {
     case hash = 3
     case set = 4
     case sortedSet = 5
+    /// The head of a log, which `Log` reads.
+    case log = 6
 
     /// Whether it is text or bytes: what Redis calls a string.
     @inlinable public var isString: Bool { rawValue < ValueKind.list.rawValue }
 
     /// Whether the value is a hash, a set or a sorted set.
-    @inlinable public var hasMembers: Bool { rawValue >= ValueKind.hash.rawValue }
+    @inlinable public var hasMembers: Bool { rawValue &- ValueKind.hash.rawValue < 3 }
 }
 
 /// Identifies a record of a shard by its offset in the arena, in units of eight bytes. Zero means
@@ -308,7 +310,10 @@ extension Record {
         }
     }
 
-    @usableFromInline var membersBytes: Int { unsafe Members(value).usedBytes }
+    @usableFromInline var membersBytes: Int {
+        membersKind == ValueKind.log.rawValue
+            ? Log(self).usedBytes : unsafe Members(value).usedBytes
+    }
 
     /// Marks this block as unused space.
     func writeFiller(_ bytes: Int) {

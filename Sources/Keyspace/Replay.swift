@@ -71,11 +71,17 @@ extension Keyspace {
         head.owner = incoming.owner
         head.table = key.table
         head.expiresAt = incoming.expiresAt
+        if head.kind == .log {
+            let isSame =
+                ref != 0 && records[ref].kind == .log && records[ref].created == head.created
+            remember(isSame ? Log(records[ref]) : nil)
+        }
         let new = unsafe store(head, key.hash, key.bytes, incoming.value.bytes, over: ref)
         guard new != 0 else { return .outOfMemory }
         if head.kind == .hash { scheduleEarliestField(of: new, key.hash) }
         note(
             .updated, records[new], version: head.version, stamp: head.stamp, logged: isLogged)
+        if head.kind == .log { unsafe logNotes.pointee.before.position = position }
         return .taken
     }
 

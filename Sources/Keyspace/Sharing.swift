@@ -95,6 +95,7 @@ extension Keyspace {
     /// more remain.
     public mutating func dropTombstones(upTo stamp: Stamp, budget: Int) -> Bool {
         begin(expecting: 0)
+        unsafe logNotes.pointee.horizon = max(stamp, logNotes.pointee.horizon)
         var left = budget
         while let oldest = tombstones.oldest, oldest.stamp <= stamp {
             guard left > 0 else { return true }

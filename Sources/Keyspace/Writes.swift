@@ -170,7 +170,7 @@ extension Keyspace {
         return holds ? nil : Reply(.conditionFailed, live)
     }
 
-    private func expiry(_ expiry: Expiry, _ live: Record?) -> Int64 {
+    func expiry(_ expiry: Expiry, _ live: Record?) -> Int64 {
         switch expiry {
         case .never: 0
         case .keep: live?.expiresAt ?? 0
@@ -364,6 +364,7 @@ extension Keyspace {
     /// Takes a live record out of its listing, its table's count and the wheel.
     mutating func detach(_ ref: Ref) {
         settings.quota?.remove(records[ref])
+        if records[ref].kind == .log { noteEnd(of: Log(records[ref])) }
         if isClearing, let place = clearings.place(of: records[ref]) {
             clearings[place].listing.remove(ref, records, &pages)
             clearings[place].count -= 1

@@ -45,6 +45,7 @@ extension Call {
             case .hash: out.simple("hash")
             case .set: out.simple("set")
             case .sortedSet: out.simple("zset")
+            case .log: out.simple("stream")
             }
         }
     }
@@ -79,6 +80,7 @@ extension Call {
     /// The encoding that Redis would use for the value.
     func encoding(of record: Record) -> StaticString {
         if record.kind == .list { return "quicklist" }
+        if record.kind == .log { return "stream" }
         if record.kind.hasMembers { return unsafe encoding(of: Members(record.value)) }
         let text = unsafe text(record)
         let embeddedMax = 44
@@ -121,6 +123,7 @@ extension Call {
         if unsafe word.isOption("list") { return .list }
         if unsafe word.isOption("hash") { return .hash }
         if unsafe word.isOption("set") { return .set }
+        if unsafe word.isOption("stream") { return .log }
         return unsafe word.isOption("zset") ? .sortedSet : nil
     }
 
@@ -207,6 +210,16 @@ extension Call {
         return false
     }
 
+    /// The parts of a log lie in the slot of its key, and cannot follow it. False: the error has been
+    /// written.
+    func mayLeaveKey(_ record: Record) -> Bool {
+        guard record.kind == .log, Log(record).hasParts else { return true }
+        out.error(
+            "ERR a stream cannot be renamed, moved or copied once it has had 16 KiB of entries, a group, a producer or keep_for"
+        )
+        return false
+    }
+
     /// Only lists and collections can be written in parts.
     private func copiesInSteps(_ walk: MembersWalk, _ record: Record) -> Bool {
         guard record.kind == .list || record.kind.hasMembers else { return false }
@@ -218,6 +231,7 @@ extension Call {
         _ walk: inout MembersWalk, _ record: Record, to key: UnsafeRawBufferPointer,
         _ event: KeyEvent
     ) -> Storing {
+        guard mayLeaveKey(record) else { return .refused }
         let expiry: Expiry = record.expiresAt == 0 ? .never : .at(record.expiresAt)
         if copiesInSteps(walk, record) {
             walk.sourceExpiresAt = record.expiresAt

@@ -34,6 +34,7 @@ extension Call {
             let found = unsafe look(words[1])
             if case .refused = found { return }
             guard case .record(let record) = found else { return out.null() }
+            guard mayLeaveKey(record) else { return }
             if facts.command != .copy {
                 guard unsafe mayOverwrite(words[1]) else {
                     return out.error(RedisError.noPermission)

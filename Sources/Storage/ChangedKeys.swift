@@ -6,7 +6,7 @@ public struct ChangedKey {
     public enum Reason: Equatable {
         /// For keyspace notifications.
         case event(KeyEvent)
-        /// For blocked clients: a list or a sorted set was written.
+        /// For blocked clients: a list, a sorted set or a log was written.
         case filled
         /// For tracking. `writer` is the id of the connection that changed the key; 0: none.
         case changed(writer: UInt64)
@@ -102,11 +102,13 @@ extension Store {
     @inline(never)
     mutating func queue(_ change: Change) {
         let (key, table, owner) = unsafe (change.record.key, change.table, change.record.owner)
+        if table == ReservedTable.logs { return }
         if notifies { queueEvents(of: change) }
         // Skip strong tables. A client that blocked before its table became strong would pop
         // without the cluster's agreement.
         if hasBlockedClients, change.kind == .updated,
-            change.record.kind == .list || change.record.kind == .sortedSet, !isStrong(table)
+            case let kind = change.record.kind, kind == .list || kind == .sortedSet || kind == .log,
+            !isStrong(table)
         {
             unsafe changedKeys.append(.filled, key, in: table, of: owner)
         }

@@ -11,6 +11,10 @@ public import Synchronization
     /// once every `lateMs`.
     @inlinable public static var longBytesMin: Int { 4096 }
     @inlinable public static var lateMs: UInt64 { 100 }
+    /// From this size on, an append to a log goes as a splice.
+    static var shortLogBytesMax: Int { 1024 }
+    /// A page of a log is written once. Up to this size it goes at once, before the head that names it.
+    static var promptPageBytesMax: Int { 1 << 20 }
     /// All spliced records must fit in one `askVersions` message.
     static let splicedMax = 4096
     /// The limit for changes that wait for the commit point, as they do behind a long transaction.
@@ -70,7 +74,9 @@ extension Store {
         }
         // A deletion is never delayed, because its tombstone may be gone before a later transfer.
         if change.kind == .updated, outbox.isBacklogged { return shareLate(change) }
-        if change.kind == .updated, change.record.valueCount >= ClusterOutbox.longBytesMin {
+        if change.kind == .updated, change.record.valueCount >= ClusterOutbox.shortLogBytesMax,
+            isLong(change)
+        {
             return shareLong(change)
         }
         if !outbox.late.isEmpty || !outbox.spliced.isEmpty {
@@ -83,6 +89,16 @@ extension Store {
             Entry(
                 key: [], value: record.travelling, stamp: change.stamp,
                 isTombstone: change.kind != .updated))
+    }
+
+    private mutating func isLong(_ change: Change) -> Bool {
+        let count = change.record.valueCount
+        guard count < ClusterOutbox.longBytesMin else {
+            return change.table != ReservedTable.logs || !change.isCreation
+                || count > ClusterOutbox.promptPageBytesMax
+        }
+        return change.record.kind == .log && change.position == keyspace.spliced.position
+            && outbox.spliced.count < ClusterOutbox.splicedMax
     }
 
     private mutating func shareLong(_ change: Change) {

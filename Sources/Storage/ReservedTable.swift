@@ -23,13 +23,15 @@ public enum ReservedTable {
     @inlinable public static var apiKeys: TableNumber { 5 }
     /// The identifier of a user → `UsageHistory`.
     @inlinable public static var usage: TableNumber { 6 }
+    /// The pages and side records of logs; see `LogParts`.
+    @inlinable public static var logs: TableNumber { LogParts.table }
     /// A held key and a node → `HoldMark`.
-    @inlinable public static var holds: TableNumber { 7 }
-    @inlinable public static var count: TableNumber { 8 }
+    @inlinable public static var holds: TableNumber { 8 }
+    @inlinable public static var count: TableNumber { 9 }
 
     private static let names: [StaticString] = [
         "_accounts", "_tables", "_owners", "_cleared", "_logins", "_apikeys",
-        "_usage", "_holds",
+        "_usage", "_logs", "_holds",
     ]
 
     public static func name(_ table: TableNumber) -> [UInt8] { Array("\(names[Int(table)])".utf8) }

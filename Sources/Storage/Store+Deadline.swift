@@ -10,8 +10,8 @@ extension Store {
             if let tendMs = keyspace.nextTendMs {
                 due = earlier(due, monotonicMs(atWallMs: tendMs))
             }
-            if keyspace.hasExpiringFields {
-                due = earlier(due, monotonicMs(atWallMs: keyspace.nextFieldEndMs))
+            if keyspace.nextTaskMs != .max {
+                due = earlier(due, monotonicMs(atWallMs: keyspace.nextTaskMs))
             }
             if feed.hasSubscribers {
                 if !feed.late.isEmpty { due = earlier(due, feed.late.dueNs / 1_000_000 + 1) }

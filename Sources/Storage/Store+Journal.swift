@@ -27,6 +27,7 @@ extension Store {
         where tables[table].space != .shared {
             ownSpaceKeys += keyspace.count(of: table)
         }
+        if keyspace.count(of: ReservedTable.logs) > 0 { scheduleSweep() }
         snapshot.nextMs = nowMs + durability.snapshotEveryMs
         // This number belongs to an earlier run's snapshot. The shard must not take part in it.
         unsafe snapshot.number = durability.signals.pointee.number.load(

@@ -73,7 +73,7 @@ extension Store {
 
     /// Whether a list or a collection is too large even to be measured.
     public func hasTooManyParts(_ record: Record) -> Bool {
-        if record.kind.isString { return false }
+        if record.kind.isString || record.kind == .log { return false }
         let most = textBytesMax(isCopied: false)
         if record.kind == .list {
             let list = unsafe ListForm(record.value)

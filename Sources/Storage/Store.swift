@@ -58,6 +58,8 @@ public import Synchronization
     var clearings: [TableClearing] = []
     var clearingDueMs: UInt64? = nil
 
+    var logs = LogWork()
+
     public let durability: Durability
     public var commitPoint = CommitPoint()
     /// This shard's journal; nil until the files of earlier runs are read.

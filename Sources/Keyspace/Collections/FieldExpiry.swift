@@ -85,6 +85,7 @@ extension Keyspace {
 
     private mutating func measureSchedule() {
         nextFieldEndMs = unsafe fieldSchedule.pointee.first?.dueMs ?? .max
+        nextTaskMs = min(nextFieldEndMs, sweepDueMs)
         scheduleBytes = unsafe fieldSchedule.pointee.count * FieldSchedule.entryBytes
     }
 }

@@ -12,8 +12,13 @@ extension Shard {
 
     /// Runs before the requests of a turn, so that they see no expired field unless many expire at once.
     @inline(never)
-    mutating func expireDueFields() {
-        defer { announceChanges() }
+    mutating func runDueTasks() {
+        expireDueFields()
+        if store.keyspace.sweepDueMs <= turn.wallMs { sweepLogs() }
+        announceChanges()
+    }
+
+    private mutating func expireDueFields() {
         let endNs = Clock.monotonicNs() + Self.expiringNsMax
         while let hash = store.keyspace.nextDueFields(at: turn.wallMs) {
             // A hash must not change while a command works on it over several turns.

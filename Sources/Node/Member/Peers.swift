@@ -55,6 +55,7 @@ import Keyspace
     /// Strong requests, oldest first. The last draft covers a prefix of this list.
     var requests: [StrongRequest] = []
     var wantsRound = false
+    var chores = LogChores()
     /// Created at the first strong request.
     var draft: Draft?
     /// The minimum number of other members that have a strong write when it is acknowledged.

@@ -286,6 +286,7 @@ extension Shard {
         guard record.kind == .updated else { return }
         switch table {
         case ReservedTable.accounts: peers.accounts.append(unsafe Array(record.value))
+        case ReservedTable.logs: store.scheduleSweep()
         case ReservedTable.owners:
             guard let id = unsafe Identifier(record.key.bytes), unsafe record.value.count > 2 else {
                 return

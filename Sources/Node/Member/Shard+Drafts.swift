@@ -152,10 +152,14 @@ extension Shard {
         draft.hasScriptAdded = false
         swap(&store.keyspace, &draft.keyspace)
         store.isDrafting = true
+        unsafe store.keyspace.readParts(from: draft.place)
         let reply = request.run(&self)
+        unsafe store.keyspace.readParts(from: nil)
         store.isDrafting = false
         swap(&store.keyspace, &draft.keyspace)
-        collect(request, after: stamp, in: draft)
+        let parts = store.takeDraftedParts()
+        draft.names.formUnion(parts)
+        collect(request.names + parts, after: stamp, in: draft)
         if draft.hasScriptAdded, !store.mayGrow(by: draft.bytes) { draft.failure = .outOfMemory }
         return reply
     }
@@ -178,9 +182,9 @@ extension Shard {
     }
 
     /// Adds the records that a request has written, so subscribers get an event for each request.
-    private mutating func collect(_ request: StrongRequest, after stamp: Stamp, in draft: Draft) {
+    private mutating func collect(_ names: [RecordName], after stamp: Stamp, in draft: Draft) {
         var entries: [Entry] = []
-        for name in Set(request.names) where draft.bytes <= StrongLog.proposalBytesMax {
+        for name in Set(names) where draft.bytes <= StrongLog.proposalBytesMax {
             let record = unsafe name.key.withUnsafeBytes {
                 unsafe draft.keyspace.lastVersion(of: Key(name.table, $0, store.keyspace.hashing))
             }

@@ -64,8 +64,13 @@ extension Message {
 }
 
 /// The keyspace in which a shard tries out strong writes. It is empty between two rounds.
-final class Draft {
-    var keyspace: Keyspace
+@safe final class Draft {
+    /// While a request runs, the shard's own keyspace is here, and the draft reads logs' pages from it.
+    let place = UnsafeMutablePointer<Keyspace>.allocate(capacity: 1)
+    var keyspace: Keyspace {
+        unsafeAddress { unsafe UnsafePointer(place) }
+        unsafeMutableAddress { unsafe place }
+    }
     /// The keys that were copied into the draft.
     var names: Set<RecordName> = []
     /// The records that were written, and their size in a proposal.
@@ -76,5 +81,7 @@ final class Draft {
     /// Why the last request must have no effect. The whole draft is dropped then.
     var failure: StrongRequest.Failure?
 
-    init(_ keyspace: consuming Keyspace) { self.keyspace = keyspace }
+    init(_ keyspace: consuming Keyspace) { unsafe place.initialize(to: keyspace) }
+
+    deinit { unsafe place.deinitialize(count: 1).deallocate() }
 }

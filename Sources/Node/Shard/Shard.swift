@@ -132,7 +132,7 @@ import Wire
             let batch = unsafe transport.driver.wait(timeoutMs: prepareToWait())
             unsafe state.pointee.wakeFlags[number].wakeUp()
             beginTurn()
-            if store.keyspace.nextFieldEndMs <= turn.wallMs { expireDueFields() }
+            if store.keyspace.nextTaskMs <= turn.wallMs { runDueTasks() }
             if transport.handshakes.count > 0 { resumeHandshakes() }
             unsafe fetchAhead(batch)
             if store.isSyncing {

@@ -81,7 +81,9 @@ struct Loading {
             let loader = unsafe loaders[number]
             unsafe loader.pointee.keyspace.restore(stamp)
             unsafe accounts += loader.pointee.accounts
-            unsafe records += UInt64(loader.pointee.keyspace.count)
+            unsafe records += UInt64(
+                loader.pointee.keyspace.count
+                    - loader.pointee.keyspace.count(of: ReservedTable.logs))
             unsafe excess += loader.pointee.keyspace.excessBytes
             keyEvents = unsafe loader.pointee.keyEvents ?? keyEvents
             unsafe libraries += loader.pointee.libraries

@@ -72,6 +72,7 @@ public final class DumpExport {
                 unsafe writer.text(Array(member.name))
                 if row.kind == .sortedSet { writer.score(member.score) }
             }
+        case .log: return
         case .json: writer.string(key, unsafe Self.text(row.value), expiresAtMs: expiresAtMs)
         case .bytes: writer.string(key, unsafe Array(row.value), expiresAtMs: expiresAtMs)
         }
@@ -84,6 +85,7 @@ public final class DumpExport {
         switch record.kind {
         case .json: return .string(unsafe text(record.value))
         case .bytes: return .string(unsafe Array(record.value))
+        case .log: return .string(unsafe Array(record.written))
         case .list:
             let list = unsafe ListForm(record.value)
             var elements: [[UInt8]] = []

@@ -156,6 +156,7 @@ public enum RecordText {
         case .bytes: unsafe bytesCount(record.value)
         case .list: unsafe listCount(record.value)
         case .hash, .set, .sortedSet: unsafe membersCount(record.value)
+        case .log: logText(record).utf8.count
         }
     }
 
@@ -179,6 +180,7 @@ public enum RecordText {
         case .bytes: return unsafe writeBytes(record.value, into: &writer)
         case .list: return unsafe writeList(record.value, into: &writer)
         case .hash, .set, .sortedSet: return unsafe MembersText.write(record.value, into: &writer)
+        case .log: writeLog(record, into: &writer)
         }
         return false
     }
@@ -200,6 +202,20 @@ public enum RecordText {
         _ = unsafe Base64.encode(bytes, .standard, into: room)
         writer.write(byte: 0x22)
         return true
+    }
+
+    // MARK: Logs
+
+    @inline(never)
+    private static func logText(_ record: Record) -> String {
+        let log = Log(record)
+        return #"{"count":\#(log.count),"bytes":\#(log.bytes),"first":"\#(log.start.text)","#
+            + #""last":"\#(log.end.text)","closed":\#(log.isClosed)}"#
+    }
+
+    @inline(never)
+    private static func writeLog(_ record: Record, into writer: inout ByteWriter) {
+        for byte in logText(record).utf8 { writer.write(byte: byte) }
     }
 
     // MARK: Lists

@@ -22,7 +22,8 @@ extension Shard {
             switch withCall(facts, words, context, into: &out, { unsafe $0.look(words[2]) }) {
             case .refused: break
             case .missing: out.null()
-            case .record(let record): out.integer(record.blockBytes)
+            case .record(let record):
+                out.integer(record.blockBytes + (record.kind == .log ? Log(record).pageBytes : 0))
             }
         case "stats":
             let metrics = memoryMetrics()

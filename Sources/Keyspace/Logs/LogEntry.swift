@@ -1,0 +1,157 @@
+/// One entry of a log. Its bytes are valid until the keyspace changes.
+///
+/// ```
+/// u8      flags
+/// u64     stamp of the append
+/// number  place within the append, unless it is 0
+/// number  milliseconds of the id, unless they are the stamp's
+/// number  sequence of the id
+/// number  length, and the bytes
+/// number  length of all the above, its bytes in reverse order
+/// ```
+///
+/// A number has 7 bits in a byte, lowest first. An entry refers to nothing outside itself, so it
+/// can be read from both ends, and copied to a page or to another log as it is.
+@safe public struct LogEntry {
+    public enum Kind: UInt8, Sendable {
+        /// JSON or bytes, as the log's content type says.
+        case data
+        /// The fields and values of XADD.
+        case fields
+    }
+
+    public let offset: LogOffset
+    public let id: LogID
+    public let bytes: UnsafeRawBufferPointer
+    let flags: UInt8
+    /// The length of the encoded entry.
+    let size: Int
+
+    enum Flag {
+        static var fields: UInt8 { 1 }
+        /// The entry was deleted. It keeps its place until it is trimmed.
+        static var hole: UInt8 { 2 }
+        static var ordinal: UInt8 { 4 }
+        static var milliseconds: UInt8 { 8 }
+    }
+
+    static var overheadBytesMax: Int { 1 + 8 + 5 + 10 + 10 + 5 + 5 }
+
+    public var kind: Kind { flags & Flag.fields == 0 ? .data : .fields }
+    public var timeMs: Int64 { offset.stamp.milliseconds }
+    var isHole: Bool { flags & Flag.hole != 0 }
+
+    /// The entry that begins at `start`.
+    init(in all: UnsafeRawBufferPointer, at start: Int) {
+        var place = start + 9
+        func number() -> UInt64 {
+            var (value, shift): (UInt64, UInt64) = (0, 0)
+            while true {
+                let byte = unsafe all[place]
+                place += 1
+                value |= UInt64(byte & 127) &<< shift
+                if byte < 128 { return value }
+                shift += 7
+            }
+        }
+        let flags = unsafe all[start]
+        let stamp = unsafe Stamp(
+            rawValue: all.loadUnaligned(fromByteOffset: start + 1, as: UInt64.self))
+        let ordinal = flags & Flag.ordinal == 0 ? 0 : number()
+        let ms = flags & Flag.milliseconds == 0 ? UInt64(stamp.milliseconds) : number()
+        let sequence = number()
+        let count = Int(number())
+        self.flags = flags
+        offset = LogOffset(stamp: stamp, ordinal: UInt32(truncatingIfNeeded: ordinal))
+        id = LogID(ms, sequence)
+        unsafe bytes = UnsafeRawBufferPointer(rebasing: all[place..<place + count])
+        size = place + count - start + Self.numberBytes(place + count - start)
+    }
+
+    /// The entry that ends at `end`.
+    init(in all: UnsafeRawBufferPointer, before end: Int) {
+        var (place, length, shift) = (end, 0, 0)
+        repeat {
+            place -= 1
+            length |= Int(unsafe all[place] & 127) &<< shift
+            shift += 7
+        } while unsafe all[place] >= 128
+        unsafe self.init(in: all, at: place - length)
+    }
+
+    private static func numberBytes(_ number: Int) -> Int {
+        (70 - (number | 1).leadingZeroBitCount) / 7
+    }
+
+    /// Encodes an entry, and returns its length. `start` has room for `overheadBytesMax` bytes more
+    /// than the entry's own.
+    static func write(
+        _ entry: NewLogEntry, _ offset: LogOffset, _ id: LogID, to start: UnsafeMutableRawPointer
+    ) -> Int {
+        var place = 9
+        func put(_ number: UInt64) {
+            var rest = number
+            repeat {
+                let byte = UInt8(rest & 127) | (rest < 128 ? 0 : 128)
+                unsafe start.storeBytes(of: byte, toByteOffset: place, as: UInt8.self)
+                place += 1
+                rest >>= 7
+            } while rest > 0
+        }
+        var flags = entry.kind.rawValue
+        if offset.ordinal != 0 {
+            flags |= Flag.ordinal
+            put(UInt64(offset.ordinal))
+        }
+        if id.ms != offset.stamp.milliseconds {
+            flags |= Flag.milliseconds
+            put(id.ms)
+        }
+        put(id.sequence)
+        let count = unsafe entry.bytes.count
+        put(UInt64(count))
+        unsafe start.storeBytes(of: flags, as: UInt8.self)
+        unsafe start.storeBytes(of: offset.stamp.rawValue, toByteOffset: 1, as: UInt64.self)
+        if let bytes = unsafe entry.bytes.baseAddress {
+            unsafe (start + place).copyMemory(from: bytes, byteCount: count)
+        }
+        let length = place + count
+        place = length
+        put(UInt64(length))
+        var trailer = unsafe UnsafeMutableRawBufferPointer(
+            start: start + length, count: place - length)
+        unsafe trailer.reverse()
+        return place
+    }
+}
+
+/// An entry that is to be appended. Its bytes are the caller's, and must not lie in the arena.
+@safe public struct NewLogEntry {
+    public enum ID: Equatable, Sendable {
+        /// The time of the append, or else the next id after the log's last.
+        case automatic
+        /// The next id with these milliseconds.
+        case within(ms: UInt64)
+        case exactly(LogID)
+    }
+
+    public var bytes: UnsafeRawBufferPointer
+    public var kind: LogEntry.Kind
+    public var id: ID
+
+    public init(_ bytes: UnsafeRawBufferPointer, kind: LogEntry.Kind = .data, id: ID = .automatic) {
+        unsafe self.bytes = bytes
+        self.kind = kind
+        self.id = id
+    }
+
+    /// The entry's id in a log whose last id is `last`; nil if it would not be greater.
+    func id(after last: LogID, atMs now: UInt64) -> LogID? {
+        switch id {
+        case .automatic: now > last.ms ? LogID(now, 0) : last.next
+        case .within(let ms):
+            ms > last.ms ? LogID(ms, 0) : last.next.flatMap { $0.ms == ms ? $0 : nil }
+        case .exactly(let id): id > last ? id : nil
+        }
+    }
+}

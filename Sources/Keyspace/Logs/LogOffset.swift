@@ -1,0 +1,95 @@
+/// A place in a log: the place after one entry.
+///
+/// It is the stamp of the append, and the entry's number within that append. No node gives a stamp
+/// twice, so an offset can never name another entry, whatever was deleted or lost in between. As
+/// text it is 16 digits of milliseconds, `_`, 7 digits for the rest of the stamp and 9 for the
+/// number. The texts sort as the offsets do.
+public struct LogOffset: Comparable, Hashable, Sendable, BitwiseCopyable {
+    public var stamp: Stamp
+    public var ordinal: UInt32
+
+    public static var textBytes: Int { 33 }
+    private static var ordinals: UInt64 { 1_000_000_000 }
+
+    /// The start of every log that was never trimmed.
+    public static var zero: LogOffset { LogOffset(stamp: Stamp(rawValue: 0)) }
+    /// Beyond the end of every log.
+    public static var max: LogOffset {
+        LogOffset(stamp: Stamp(rawValue: .max), ordinal: UInt32(ordinals - 1))
+    }
+
+    public init(stamp: Stamp, ordinal: UInt32 = 0) {
+        self.stamp = stamp
+        self.ordinal = ordinal
+    }
+
+    /// nil: the text has another shape. Digits that no stamp has give `max`.
+    public init?(_ text: UnsafeRawBufferPointer) {
+        guard text.count == Self.textBytes, unsafe text[16] == UInt8(ascii: "_") else { return nil }
+        var (high, low): (UInt64, UInt64) = (0, 0)
+        for place in 0..<16 {
+            let (one, other) = unsafe (text[place] &- 0x30, text[17 + place] &- 0x30)
+            guard one < 10, other < 10 else { return nil }
+            (high, low) = (high * 10 + UInt64(one), low * 10 + UInt64(other))
+        }
+        guard high <= Stamp.millisecondsMax, low / Self.ordinals < 1 << 20 else {
+            self = .max
+            return
+        }
+        stamp = Stamp(rawValue: high << 20 | low / Self.ordinals)
+        ordinal = UInt32(low % Self.ordinals)
+    }
+
+    /// Writes `textBytes` bytes.
+    public func write(to start: UnsafeMutableRawPointer) {
+        var high = stamp.rawValue >> 20
+        var low = (stamp.rawValue & 0xF_FFFF) * Self.ordinals + UInt64(ordinal)
+        let text = unsafe UnsafeMutableRawBufferPointer(start: start, count: Self.textBytes)
+        unsafe text[16] = UInt8(ascii: "_")
+        for place in (0..<16).reversed() {
+            unsafe text[place] = 0x30 + UInt8(high % 10)
+            unsafe text[17 + place] = 0x30 + UInt8(low % 10)
+            (high, low) = (high / 10, low / 10)
+        }
+    }
+
+    public var text: String {
+        unsafe String(unsafeUninitializedCapacity: Self.textBytes) {
+            unsafe write(to: UnsafeMutableRawPointer($0.baseAddress.unsafelyUnwrapped))
+            return Self.textBytes
+        }
+    }
+
+    public func hash(into hasher: inout Hasher) {
+        hasher.combine(stamp.rawValue)
+        hasher.combine(ordinal)
+    }
+
+    public static func < (one: LogOffset, other: LogOffset) -> Bool {
+        (one.stamp.rawValue, one.ordinal) < (other.stamp.rawValue, other.ordinal)
+    }
+}
+
+/// The id that an entry has in Redis' protocol, such as `1700000000000-3`.
+public struct LogID: Comparable, Hashable, Sendable, BitwiseCopyable {
+    public var ms: UInt64
+    public var sequence: UInt64
+
+    public static var zero: LogID { LogID(0, 0) }
+    public static var max: LogID { LogID(.max, .max) }
+
+    public init(_ ms: UInt64, _ sequence: UInt64) {
+        self.ms = ms
+        self.sequence = sequence
+    }
+
+    /// The smallest greater id; nil for `max`.
+    public var next: LogID? {
+        if sequence < .max { return LogID(ms, sequence + 1) }
+        return ms < .max ? LogID(ms + 1, 0) : nil
+    }
+
+    public static func < (one: LogID, other: LogID) -> Bool {
+        (one.ms, one.sequence) < (other.ms, other.sequence)
+    }
+}

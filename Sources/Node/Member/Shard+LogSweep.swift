@@ -1,0 +1,82 @@
+import Keyspace
+import Machine
+import Replication
+import Storage
+
+/// The chores that a shard has begun.
+struct LogChores {
+    var left: [LogChore] = []
+    var isWaiting = false
+}
+
+/// Trims logs by age, and deletes the parts of logs that have ended. Both are decided from what the
+/// head says, so in a cluster they run like any write that reads first.
+extension Shard {
+    private static var droppedPerTurnMax: Int { 256 }
+    private static var sweepNsMax: UInt64 { 500_000 }
+
+    @inline(never)
+    mutating func sweepLogs() {
+        store.keyspace.sweepDueMs = turn.wallMs + LogSweep.roundPauseMs
+        guard !peers.chores.isWaiting, !acceptsNoMoreRequests else { return }
+        if peers.chores.left.isEmpty { peers.chores.left = store.findLogChores() }
+        guard !peers.chores.left.isEmpty else { return }
+        guard store.isInCluster else { return runLogChores { _ in true } }
+        // One of two members may write alone. Its trim must not replace the other's appends.
+        let nodes = clusterNodes
+        if 2 * nodes.count(where: \.isAlive) <= nodes.count {
+            peers.chores.left.removeAll(where: \.trims)
+        }
+        guard let first = peers.chores.left.first else { return }
+        let isStrong = store.isStrong(first.head.table)
+        let step = { (shard: inout Shard, mayRun: Bool) in
+            shard.peers.chores.isWaiting = false
+            guard mayRun else { return shard.peers.chores.left = [] }
+            shard.runLogChores { $0 == isStrong }
+        }
+        peers.chores.isWaiting = true
+        if isStrong {
+            if !afterAgreement(step) { step(&self, false) }
+            return
+        }
+        switch claimHome() {
+        case .here: step(&self, true)
+        case .refused: step(&self, false)
+        case .waits: atHome { step(&$0, $1 == nil) }
+        }
+    }
+
+    /// Runs the chores that `mayRun`, which is given whether the table is strong.
+    private mutating func runLogChores(_ mayRun: (Bool) -> Bool) {
+        let endNs = Clock.monotonicNs() + Self.sweepNsMax
+        var budget = Self.droppedPerTurnMax
+        let chores = peers.chores.left
+        peers.chores.left = chores.filter { chore in
+            let isStrong = store.isStrong(chore.head.table)
+            guard mayRun(isStrong), budget > 0, Clock.monotonicNs() < endNs else { return true }
+            let hash = unsafe chore.head.key.withUnsafeBytes {
+                unsafe store.keyspace.hashing.hash(chore.head.table, $0)
+            }
+            // The next round finds a locked log again.
+            if hasLocks, mustWait(hash) { return false }
+            var isDone = true
+            if chore.trims, isStrong {
+                let request = StrongRequest(
+                    [chore.head], writes: true,
+                    run: { shard in
+                        _ = shard.store.trim(for: chore)
+                        return { _ in }
+                    }, fail: { _, _ in })
+                propose(request, bytes: chore.head.key.count, on: number)
+            } else if chore.trims {
+                isDone = store.trim(for: chore)
+            }
+            return !(store.dropParts(for: chore, budget: &budget) && isDone)
+        }
+        if !peers.chores.left.isEmpty || store.keyspace.hasEndedLogs {
+            store.keyspace.sweepDueMs = turn.wallMs
+        } else if store.isSweeping {
+            store.keyspace.sweepDueMs = turn.wallMs + LogSweep.slicePauseMs
+        }
+    }
+}

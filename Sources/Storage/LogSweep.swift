@@ -1,0 +1,154 @@
+import Keyspace
+
+/// The value of an anchor: u64 space, u8 length of the table's name, that name, the key of the head.
+enum LogAnchor {
+    static func value(
+        _ space: Space, _ table: UnsafeRawBufferPointer, _ key: UnsafeRawBufferPointer
+    ) -> [UInt8] {
+        let start = unsafe withUnsafeBytes(of: space.rawValue) { unsafe Array($0) }
+        return unsafe start + [UInt8(table.count)] + Array(table) + Array(key)
+    }
+}
+
+/// Work that a log needs although nobody writes to it.
+public struct LogChore {
+    public let head: RecordName
+    /// The head must be trimmed. Otherwise only parts must be deleted.
+    public let trims: Bool
+    let parts: LogParts
+    /// This shard saw the head go.
+    let hasEnded: Bool
+}
+
+/// The place of a scan over all anchors of a shard. The scan finds heads that were overwritten,
+/// which costs SET nothing, and entries that have become too old.
+public struct LogSweep {
+    /// The key of the last anchor that was examined; empty between two rounds.
+    var after: [UInt8] = []
+    var round = 0
+    /// The next round begins if the journal has passed this position, or at this time.
+    var position: CommitPosition = 0
+    var dueMs: Int64 = 0
+
+    static var anchorsPerSlice: Int { 128 }
+    public static var slicePauseMs: Int64 { 10 }
+    public static var roundPauseMs: Int64 { 1000 }
+    /// A chore is left to the node that wrote the log last, except in one of so many rounds.
+    static var patienceRounds: Int { 8 }
+}
+
+extension Store {
+    public var isSweeping: Bool { mutating get { !logs.sweep.after.isEmpty } }
+
+    /// Makes sure that a sweep comes. Called when a log gets parts.
+    public mutating func scheduleSweep() {
+        keyspace.sweepDueMs = min(keyspace.sweepDueMs, wallMs + LogSweep.roundPauseMs)
+    }
+
+    /// The chores of the next slice of the sweep. Schedules the slice after it.
+    public mutating func findLogChores() -> [LogChore] {
+        var chores: [LogChore] = []
+        for _ in 0..<LogSweep.anchorsPerSlice {
+            guard let parts = keyspace.nextEndedLog() else { return chores + scanAnchors() }
+            if let chore = chore(for: parts, hasEnded: true) { chores.append(chore) }
+        }
+        keyspace.sweepDueMs = wallMs
+        return chores
+    }
+
+    private mutating func scanAnchors() -> [LogChore] {
+        keyspace.sweepDueMs =
+            keyspace.count(of: LogParts.table) == 0 ? .max : wallMs + LogSweep.roundPauseMs
+        if logs.sweep.after.isEmpty {
+            guard keyspace.position != logs.sweep.position || logs.sweep.dueMs <= wallMs else {
+                return []
+            }
+            (logs.sweep.position, logs.sweep.dueMs) = (keyspace.position, .max)
+            logs.sweep.round += 1
+        }
+        var found: [LogParts] = []
+        let after = logs.sweep.after
+        logs.sweep.after = unsafe [LogParts.Kind.anchor.rawValue].withUnsafeBytes { prefix in
+            var page = unsafe after.withUnsafeBytes {
+                unsafe keyspace.list(
+                    LogParts.table, prefix: prefix, after: $0, steps: LogSweep.anchorsPerSlice)
+            }
+            while let anchor = keyspace.next(&page, at: wallMs) {
+                unsafe found.append(LogParts(ofKey: anchor.key))
+            }
+            return page.isAtEnd ? [] : page.last.map { unsafe Array($0.key) } ?? []
+        }
+        if !logs.sweep.after.isEmpty { keyspace.sweepDueMs = wallMs + LogSweep.slicePauseMs }
+        return found.compactMap { chore(for: $0, hasEnded: false) }
+    }
+
+    private mutating func chore(for parts: LogParts, hasEnded: Bool) -> LogChore? {
+        guard let anchor = keyspace.firstPart(.anchor, of: parts) else { return nil }
+        let value = unsafe anchor.value
+        let keyAt = unsafe 9 + Int(value[8])
+        let space = unsafe Space(rawValue: value.loadUnaligned(as: UInt64.self))
+        guard let table = unsafe table(space, .init(rebasing: value[9..<keyAt])) else { return nil }
+        let key = unsafe Key(table, .init(rebasing: value[keyAt...]), keyspace.hashing)
+        let last = keyspace.lastVersion(of: key)
+        var trims = false
+        if let last, let log = log(last, with: parts) {
+            let dueMs = keyspace.trimDueMs(of: log)
+            logs.sweep.dueMs = min(logs.sweep.dueMs, dueMs)
+            trims = dueMs <= wallMs
+            guard trims || keyspace.needlessPart(of: parts, before: log.firstPage) != nil else {
+                return nil
+            }
+        }
+        logs.sweep.dueMs = 0
+        let isMine = !isInCluster || last.map { $0.stamp.origin == outbox.origin } ?? hasEnded
+        guard isMine || logs.sweep.round % LogSweep.patienceRounds == 0 else { return nil }
+        let name = unsafe RecordName(table: table, key: Array(key.bytes))
+        let chore = LogChore(head: name, trims: trims, parts: parts, hasEnded: hasEnded)
+        return last.flatMap { log($0, with: parts) } != nil || isOver(chore, last) ? chore : nil
+    }
+
+    private func log(_ record: Record, with parts: LogParts) -> Log? {
+        record.kind == .log && Log(record).parts == parts ? Log(record) : nil
+    }
+
+    /// Whether a log whose head is not there has ended. In a cluster the head may be on its way.
+    private mutating func isOver(_ chore: LogChore, _ last: Record?) -> Bool {
+        !isInCluster || chore.hasEnded || last.map { $0.stamp >= chore.parts.id } == true
+            || keyspace.isSettled(chore.parts.id)
+    }
+
+    /// Applies the log's retention. False: more entries must go.
+    public mutating func trim(for chore: LogChore) -> Bool {
+        unsafe chore.head.key.withUnsafeBytes { bytes in
+            var write = unsafe LogWrite(
+                Key(chore.head.table, bytes, keyspace.hashing), by: .system, reach: .all)
+            (write.creates, write.renews) = (false, false)
+            return !writeLog(write).isTrimUnfinished
+        }
+    }
+
+    /// Deletes the parts that the log does not need now. False: `budget` did not suffice.
+    public mutating func dropParts(for chore: LogChore, budget: inout Int) -> Bool {
+        let last = lastVersion(of: chore.head)
+        let log = last.flatMap { self.log($0, with: chore.parts) }
+        guard log != nil || isOver(chore, last) else { return true }
+        return dropParts(chore.parts, before: log?.firstPage, budget: &budget)
+    }
+
+    mutating func dropParts(_ parts: LogParts, before page: UInt64?, budget: inout Int) -> Bool {
+        while let part = keyspace.needlessPart(of: parts, before: page) {
+            guard budget > 0 else { return false }
+            budget -= 1
+            let status = unsafe withUnsafeTemporaryAllocation(
+                byteCount: part.keyCount, alignment: 1
+            ) {
+                unsafe $0.copyMemory(from: part.key)
+                let key = unsafe Key(LogParts.table, .init($0), keyspace.hashing)
+                return change(Command(.delete, key, by: .system, reach: .all)).status
+            }
+            // On a full disk the next round tries again.
+            guard status == .deleted else { break }
+        }
+        return true
+    }
+}

@@ -1,0 +1,192 @@
+import Journal
+public import Keyspace
+
+/// What a store needs for its logs.
+struct LogWork: ~Copyable {
+    var plan = LogPlan()
+    var sweep = LogSweep()
+    /// The parts that the running request has changed in a draft.
+    var drafted: [RecordName] = []
+}
+
+/// Reading and writing logs. The keyspace plans a write, and the store carries it out as ordinary
+/// changes, which journal, cluster and subscribers get like any others.
+extension Store {
+    /// The most pages that a write deletes itself. The sweep deletes the rest.
+    private static var freedPagesMax: Int { 16 }
+
+    // MARK: Reading
+
+    public mutating func seek(_ log: Log, _ place: LogPlace) -> LogCursor {
+        keyspace.seek(log, place)
+    }
+
+    public mutating func next(_ cursor: inout LogCursor) -> LogEntry? { keyspace.next(&cursor) }
+
+    public mutating func previous(_ cursor: inout LogCursor) -> LogEntry? {
+        keyspace.previous(&cursor)
+    }
+
+    public mutating func copyLog(
+        _ cursor: inout LogCursor, through last: LogOffset, bytesMax: Int
+    ) -> [UInt8] {
+        keyspace.copyLog(&cursor, through: last, bytesMax: bytesMax)
+    }
+
+    public mutating func side(_ name: UnsafeRawBufferPointer, of log: Log) -> Record? {
+        unsafe keyspace.side(name, of: log)
+    }
+
+    // MARK: Writing
+
+    /// Every write to a log reads first. In a cluster it must run at the home, or in a draft.
+    public mutating func writeLog(_ write: LogWrite, _ entries: [NewLogEntry] = []) -> LogReply {
+        unsafe entries.withUnsafeBufferPointer { unsafe carryOut(write, $0) }
+    }
+
+    public mutating func writeLog(_ write: LogWrite, _ entry: NewLogEntry) -> LogReply {
+        unsafe withUnsafePointer(to: entry) {
+            unsafe carryOut(write, UnsafeBufferPointer(start: $0, count: 1))
+        }
+    }
+
+    public mutating func deleteLogEntry(_ id: LogID, _ write: LogWrite) -> LogReply {
+        var write = write
+        (write.deleted, write.creates) = (id, false)
+        return writeLog(write)
+    }
+
+    /// Runs a command on a side record of the log at `key`. The caller has checked the access.
+    public mutating func changeSide(
+        _ name: UnsafeRawBufferPointer, of key: Key, _ command: Command
+    ) -> Reply {
+        guard name.count <= LogParts.sideNameBytesMax else { return Reply(.tooLarge) }
+        guard var head = keyspace.get(key, at: wallMs), head.kind == .log,
+            Log(head).hasParts || command.kind != .delete
+        else { return Reply(.missing) }
+        if !Log(head).hasParts {
+            var write = LogWrite(key, by: .system, reach: .all)
+            write.needsParts = true
+            let reply = writeLog(write)
+            if case .refused(let status) = reply.status { return Reply(status) }
+            head = reply.record ?? head
+        }
+        var command = command
+        (command.principal, command.reach) = (head.owner, .all)
+        let reply = unsafe Log(head).parts?.withKey(.side, name) { side in
+            command.key = unsafe Key(LogParts.table, side, keyspace.hashing)
+            return changePart(command)
+        }
+        if hasStrongTables, !isDrafting { syncIfStrong(key.table) }
+        return reply ?? Reply(.missing)
+    }
+
+    /// Makes the writes up to `endLogWrites` one transaction, unless they are part of one already.
+    public mutating func beginLogWrites() -> Bool {
+        guard journalMark.transaction == 0, !isDrafting else { return false }
+        beginAtomicWrites()
+        return true
+    }
+
+    public mutating func endLogWrites(_ hasBegun: Bool) {
+        if hasBegun { endAtomicWrites() }
+    }
+
+    public mutating func atomically<Answer>(_ body: (inout Store) -> Answer) -> Answer {
+        let hasBegun = beginLogWrites()
+        defer { endLogWrites(hasBegun) }
+        return body(&self)
+    }
+
+    /// The parts of logs that were changed in the draft since the last call.
+    public mutating func takeDraftedParts() -> [RecordName] {
+        defer { logs.drafted = [] }
+        return logs.drafted
+    }
+
+    @inline(never)
+    private mutating func carryOut(
+        _ write: LogWrite, _ entries: UnsafeBufferPointer<NewLogEntry>
+    ) -> LogReply {
+        let key = write.key
+        learn(key.table)
+        let offset = tables[key.table].slotOffset &- tables[LogParts.table].slotOffset
+        var reply = unsafe keyspace.plan(write, entries, into: &logs.plan, at: wallMs) {
+            unsafe Slot.of(key.bytes, offset: offset)
+        }
+        defer { logs.plan.end() }
+        guard reply.status == .done, let head = logs.plan.head else { return reply }
+        if let status = refusal(isCreation: reply.isCreated) ?? writeParts(of: key) {
+            return LogReply(.refused(status), keyspace.get(key, at: wallMs))
+        }
+        let result = change(head)
+        guard result.status == .created || result.status == .updated, let record = result.record
+        else {
+            undoPages(logs.plan.pageCount)
+            return LogReply(.refused(result.status), keyspace.get(key, at: wallMs))
+        }
+        (reply.record, reply.position) = (record, result.position)
+        if logs.plan.freesPages, !isDrafting, let parts = Log(record).parts {
+            var budget = Self.freedPagesMax
+            _ = dropParts(parts, before: Log(record).firstPage, budget: &budget)
+            reply.record = keyspace.get(key, at: wallMs)
+        }
+        return reply
+    }
+
+    private mutating func refusal(isCreation: Bool) -> Reply.Status? {
+        let more = Quota.Amount(keys: isCreation ? 1 : 0, bytes: logs.plan.growthBytes)
+        if limits.quota?.allows(more, for: logs.plan.owner) == false { return .overQuota }
+        let (pages, bytes) = (logs.plan.pageCount, logs.plan.writtenBytes)
+        return pages == 0 || hasJournalRoom(changes: 2 * pages + 2, valueBytes: bytes)
+            ? nil : .unwritable
+    }
+
+    /// Writes the anchor and the pages of the plan. Returns why that was refused.
+    private mutating func writeParts(of key: Key) -> Reply.Status? {
+        if let parts = logs.plan.newParts {
+            let anchor = unsafe LogAnchor.value(
+                space(of: key.table), tableName(key.table), key.bytes)
+            let status = unsafe anchor.withUnsafeBytes { value in
+                unsafe parts.withKey(.anchor) { name in
+                    var command = unsafe Command(
+                        .put, Key(LogParts.table, name, keyspace.hashing), by: logs.plan.owner,
+                        value: Value(.bytes, value))
+                    command.isSequel = true
+                    return changePart(command).status
+                }
+            }
+            guard status == .created else { return status }
+            scheduleSweep()
+        }
+        var place = 0
+        for done in 0..<logs.plan.pageCount {
+            let status = changePart(logs.plan.page(at: &place, keyspace.hashing)).status
+            guard status == .created || status == .updated else {
+                undoPages(done)
+                return status
+            }
+        }
+        return nil
+    }
+
+    /// Deletes the first new pages of a plan whose head is not written.
+    private mutating func undoPages(_ count: Int) {
+        var place = 0
+        for _ in 0..<count {
+            let page = logs.plan.page(at: &place, keyspace.hashing)
+            if page.kind == .put {
+                _ = changePart(Command(.delete, page.key, by: .system, reach: .all))
+            }
+        }
+    }
+
+    private mutating func changePart(_ command: Command) -> Reply {
+        if isDrafting {
+            guard keyspace.borrowPart(command.key, at: wallMs) else { return Reply(.tooLarge) }
+            unsafe logs.drafted.append(
+                RecordName(table: LogParts.table, key: Array(command.key.bytes)))
+        }
+        return change(command)
+    }
+}
