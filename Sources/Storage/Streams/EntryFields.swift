@@ -1,0 +1,93 @@
+public import Wire
+
+/// The names and values of an entry that XADD made, in turn.
+///
+/// ```
+/// how many · length · name · length · value · …      numbers have seven bits a byte, low bits first
+/// ```
+@safe public struct EntryFields {
+    private let bytes: UnsafeRawBufferPointer
+    private var at = 0
+    /// How many names and values there are together.
+    public private(set) var count = 0
+
+    /// The one field that Redis clients see in an entry that came over HTTP.
+    public static var dataName: StaticString { "data" }
+
+    public init(_ bytes: UnsafeRawBufferPointer) {
+        unsafe self.bytes = unsafe bytes
+        count = number()
+    }
+
+    /// The next name or value. Call it `count` times.
+    public mutating func next() -> UnsafeRawBufferPointer {
+        let length = unsafe min(number(), bytes.count - at)
+        at += length
+        return unsafe UnsafeRawBufferPointer(rebasing: bytes[(at - length)..<at])
+    }
+
+    private mutating func number() -> Int {
+        var (value, shift) = (0, 0)
+        while unsafe at < bytes.count {
+            let byte = unsafe Int(bytes[at])
+            at += 1
+            value |= (byte & 0x7F) << shift
+            if byte < 0x80 { break }
+            shift += 7
+        }
+        return value
+    }
+
+    // MARK: Encoding
+
+    /// The most room that `count` names and values of `bytes` in all can take.
+    @inlinable
+    public static func bytesMax(count: Int, bytes: Int) -> Int { bytes + 5 * (count + 1) }
+
+    /// Encodes `count` names and values, and returns the part of `room` that they fill.
+    @inlinable @inline(__always)
+    public static func write(
+        count: Int, to room: UnsafeMutableRawBufferPointer, _ part: (Int) -> UnsafeRawBufferPointer
+    ) -> UnsafeRawBufferPointer {
+        var at = unsafe write(count, to: room, at: 0)
+        for place in 0..<count {
+            let bytes = unsafe part(place)
+            at = unsafe write(bytes.count, to: room, at: at)
+            unsafe UnsafeMutableRawBufferPointer(rebasing: room[at...]).copyMemory(from: bytes)
+            at += bytes.count
+        }
+        return unsafe UnsafeRawBufferPointer(rebasing: room[..<at])
+    }
+
+    @inlinable
+    static func write(_ number: Int, to room: UnsafeMutableRawBufferPointer, at start: Int) -> Int {
+        var (rest, at) = (number, start)
+        while rest >= 0x80 {
+            unsafe room[at] = UInt8(truncatingIfNeeded: rest) | 0x80
+            (rest, at) = (rest >> 7, at + 1)
+        }
+        unsafe room[at] = UInt8(rest)
+        return at + 1
+    }
+
+    // MARK: As a JSON object
+
+    /// The length of what `writeJSON` writes.
+    public var jsonCount: Int {
+        var rest = self
+        var total = max(2, count + 1)
+        for _ in 0..<count { total += unsafe LooseText.byteCount(rest.next()) }
+        return total
+    }
+
+    /// Names and values are strings, written as keys are.
+    public func writeJSON(into writer: inout ByteWriter) {
+        var rest = self
+        writer.write(byte: UInt8(ascii: "{"))
+        for place in 0..<count {
+            if place > 0 { writer.write(byte: UInt8(ascii: place % 2 == 1 ? ":" : ",")) }
+            unsafe LooseText.write(rest.next(), into: &writer)
+        }
+        writer.write(byte: UInt8(ascii: "}"))
+    }
+}
