@@ -72,6 +72,14 @@ public import Wire
         return other
     }
 
+    /// The same call for a further part of the reply. An error replaces only that part.
+    func continued() -> Call {
+        unsafe Call(facts, words, context, storePlace, scratchPlace, into: outPlace)
+    }
+
+    /// The same call, whose reply is dropped.
+    func silenced() -> Call { unsafe Call(facts, words, context, storePlace, scratchPlace) }
+
     // MARK: Reading
 
     public enum Found {

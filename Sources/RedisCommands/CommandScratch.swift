@@ -17,6 +17,8 @@ public import Wire
     /// Whether the current command may block, and what it waits for.
     public var mayWait = false
     public var waits: (kind: ValueKind, ms: UInt64)? = nil
+    /// The words with which a waiting command is to be tried again, if they are not its own.
+    public var retriedWords: PackedCommand? = nil
     /// The commands of a MULTI are running.
     public var isInTransaction = false
     /// A command did much more work than its words and its reply show. The shard resets this.

@@ -113,6 +113,19 @@ extension Call {
         case .geosearch, .geosearchstore, .georadius, .georadiusRO, .georadiusbymember,
             .georadiusbymemberRO:
             searchPlaces()
+        // Streams.
+        case .xadd: addEntry()
+        case .xlen: streamLength()
+        case .xread, .xreadgroup: readStreams()
+        case .xtrim: trimStream()
+        case .xdel: deleteEntries()
+        case .xsetid: setStreamID()
+        case .xinfo: streamInfo()
+        case .xgroup: manageGroups()
+        case .xack: acknowledge()
+        case .xpending: listPending()
+        case .xclaim: claimEntries()
+        case .xautoclaim: claimIdleEntries()
         // The server.
         case .ping where words.count > 2: out.wrongArity(.ping)
         case .ping where words.count == 1: out.simple("PONG")
@@ -174,6 +187,7 @@ extension Call {
         case .zunion, .zinter, .zdiff, .zunionstore, .zinterstore, .zdiffstore:
             return combineScores(&walk)
         case .zremrangebyrank, .zremrangebyscore, .zremrangebylex: return removeRange(&walk)
+        case .xrange, .xrevrange: return streamRange(&walk)
         case .copy: return copy(&walk)
         case .rename, .renamenx:
             return rename(&walk, onlyNew: facts.command == .renamenx)

@@ -58,6 +58,9 @@ extension Call {
             // A JSON string is decoded as a whole.
             return record.valueCount / 256 + 1
         case .hscan, .sscan, .zscan: return effortOfScan()
+        case .dump where peekStream(at: 1) != nil, .xrange, .xrevrange, .xread, .xreadgroup, .xtrim,
+            .xdel, .xinfo, .xgroup, .xack, .xpending, .xclaim, .xautoclaim:
+            return effortOfStreams()
         case .hrandfield:
             let fields = unsafe peekMembers(words[1], context.table)
             let expiringUs = fields?.hasExpired(at: store.wallMs) == true ? fields?.count ?? 0 : 0
@@ -168,6 +171,8 @@ extension CommandFacts {
             let patterns = (1..<words.count).count { unsafe words[$0].contains(UInt8(ascii: "*")) }
             return copyUs + size.count * (1 + 3 * patterns)
         case .dump: return 2 * copyUs + size.count / 4
+        // What these do depends on their words, or has a limit of its own.
+        case .xread, .xreadgroup, .xtrim, .xdel, .xgroup, .xack, .xclaim, .xautoclaim: return 0
         case .bitcount: return size.bytes / 2048
         case .lpop, .rpop, .lmpop, .blmpop, .spop, .zpopmin, .zpopmax, .zmpop, .bzmpop,
             .hrandfield, .srandmember, .zrandmember:

@@ -13,6 +13,7 @@ extension Call {
                 return out.error(RedisError.noPermission)
             }
             out.bulk("\(stamp)")
+        case .check where facts.readsStreams: checkStreamRead()
         case .check, .allow:
             for place in stride(from: 1, to: words.count, by: Int(facts.keyStep)) {
                 if facts.command == .msetnx, unsafe isThere(words[place]) {

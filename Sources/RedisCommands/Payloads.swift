@@ -10,8 +10,10 @@ extension Call {
         case .refused: break
         case .missing: out.null()
         case .record(let record):
-            let payload = RDBPayload.make(
-                DumpExport.value(of: record), dialect: store.durability.dumpDialect)
+            guard let value = store.redisValue(of: record) else {
+                return out.error(Self.missingPage)
+            }
+            let payload = RDBPayload.make(value, dialect: store.durability.dumpDialect)
             unsafe payload.withUnsafeBytes { unsafe out.bulk($0) }
         }
     }
@@ -54,7 +56,9 @@ extension Call {
         {
             return out.error("ERR a user restores a collection of at most 64 KiB: AUTH as admin")
         }
-        let limits = RDBLimits(valueBytesMax: store.limits.valueBytesMax, keyBytesMax: Key.bytesMax)
+        let limits = RDBLimits(
+            valueBytesMax: store.limits.valueBytesMax, keyBytesMax: Key.bytesMax,
+            streamBytesMax: context.asker.isOrdinaryUser ? 1 << 20 : 8 * store.limits.valueBytesMax)
         let read: RDBValue
         do throws(RDBPayload.Refusal) {
             read = try unsafe RDBPayload.read(words[3], limits)
@@ -63,11 +67,32 @@ extension Call {
                 ? out.error("ERR DUMP payload version or checksum are wrong")
                 : out.error("ERR Bad data format")
         }
-        let (kind, bytes) = DumpImport.value(of: read)
         let expiry: Expiry = ttl == 0 ? .never : .at(endMs)
+        if case .stream(let stream) = read { return restore(stream, expiry) }
+        guard let (kind, bytes) = DumpImport.value(of: read) else { return }
         unsafe bytes.withUnsafeBytes { bytes in
             let command = unsafe command(.put, words[1], value: Value(kind, bytes), expiry: expiry)
             if write(command, event: .restore) { out.ok() }
         }
+    }
+
+    /// A stream takes several writes. If one is refused, the key is left without a value.
+    private func restore(_ stream: RDBStream, _ expiry: Expiry) {
+        let hasBegun = store.beginLogWrites()
+        defer { store.endLogWrites(hasBegun) }
+        let deletion = unsafe command(.delete, words[1])
+        guard write(deletion, event: nil) else { return }
+        if case .at(let endMs) = expiry, endMs <= store.wallMs { return out.ok() }
+        var creation = logWrite(at: 1, creates: true)
+        creation.expiry = expiry
+        let status = store.restore(stream, creation)
+        if status == .done {
+            unsafe note(.restore, words[1])
+            out.ok()
+        } else {
+            write(deletion, event: nil)
+            refuse(log: status)
+        }
+        store.revealedWrite = store.keyspace.position
     }
 }

@@ -99,17 +99,19 @@ extension Store {
         unsafe changedKeys.append(.event(event), key, in: table, of: changedOwner)
     }
 
+    /// The same for a command that has changed only a side record of the key's log.
+    public mutating func noteOfGroup(_ event: KeyEvent, _ key: Key) {
+        guard notifies, let head = keyspace.get(key, at: wallMs) else { return }
+        changedOwner = head.owner
+        unsafe queue(event, key.bytes, in: key.table)
+    }
+
     @inline(never)
     mutating func queue(_ change: Change) {
         let (key, table, owner) = unsafe (change.record.key, change.table, change.record.owner)
         if table == ReservedTable.logs { return }
         if notifies { queueEvents(of: change) }
-        // Skip strong tables. A client that blocked before its table became strong would pop
-        // without the cluster's agreement.
-        if hasBlockedClients, change.kind == .updated,
-            case let kind = change.record.kind, kind == .list || kind == .sortedSet || kind == .log,
-            !isStrong(table)
-        {
+        if hasBlockedClients, mayUnblock(change) {
             unsafe changedKeys.append(.filled, key, in: table, of: owner)
         }
         guard hasTrackers else { return }
@@ -117,6 +119,22 @@ extension Store {
         let isByClient = change.kind != .expired && change.kind != .evicted && !expiresFields
         let writer = isByClient && commandClient != Self.noCommand ? commandClient : 0
         unsafe changedKeys.append(.changed(writer: writer), key, in: table, of: owner)
+    }
+
+    private mutating func mayUnblock(_ change: Change) -> Bool {
+        // The key may have held a stream until now.
+        if hasBlockedConsumers { return true }
+        guard change.kind == .updated else { return false }
+        // A client that blocked before its table became strong would pop without the cluster's
+        // agreement.
+        let kind = change.record.kind
+        return kind == .log || (kind == .list || kind == .sortedSet) && !isStrong(change.table)
+    }
+
+    /// Makes the clients that wait for a key look again, although its record is unchanged.
+    public mutating func wakeClients(of key: UnsafeRawBufferPointer, in table: TableNumber) {
+        guard hasBlockedClients, !isDrafting else { return }
+        unsafe changedKeys.append(.filled, key, in: table, of: changedOwner)
     }
 
     /// Notifies of a new key, and of a change that no Redis command will name: one made over another

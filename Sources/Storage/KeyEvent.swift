@@ -13,6 +13,12 @@ public enum KeyEvent: String {
     case sadd, srem, spop, sinterstore, sunionstore, sdiffstore
     case zadd, zincr, zrem, zpopmin, zpopmax, zremrangebyrank, zremrangebyscore, zremrangebylex
     case zrangestore, zunionstore, zinterstore, zdiffstore
+    case xadd, xtrim, xdel, xsetid
+    case xgroupCreate = "xgroup-create"
+    case xgroupSetID = "xgroup-setid"
+    case xgroupDestroy = "xgroup-destroy"
+    case xgroupCreateConsumer = "xgroup-createconsumer"
+    case xgroupDeleteConsumer = "xgroup-delconsumer"
     /// The key was created. The event of the command that created it follows.
     case new
 
@@ -31,6 +37,9 @@ public enum KeyEvent: String {
             .zremrangebylex, .zrangestore, .zunionstore, .zinterstore, .zdiffstore,
             .geosearchstore, .georadiusstore:
             .sortedSet
+        case .xadd, .xtrim, .xdel, .xsetid, .xgroupCreate, .xgroupSetID, .xgroupDestroy,
+            .xgroupCreateConsumer, .xgroupDeleteConsumer:
+            .stream
         }
     }
 }
@@ -49,6 +58,7 @@ public struct KeyEventClasses: OptionSet, Sendable {
     static let sortedSet = KeyEventClasses(rawValue: 1 << 7)
     static let expired = KeyEventClasses(rawValue: 1 << 8)
     static let evicted = KeyEventClasses(rawValue: 1 << 9)
+    static let stream = KeyEventClasses(rawValue: 1 << 10)
     static let new = KeyEventClasses(rawValue: 1 << 13)
 
     /// The key of the internal record that stores the value from CONFIG SET.
@@ -59,7 +69,7 @@ public struct KeyEventClasses: OptionSet, Sendable {
     private static let letters: [(Character, KeyEventClasses)] = [
         ("g", .generic), ("$", .string), ("l", .list),
         ("s", .set), ("h", .hash), ("z", .sortedSet), ("x", .expired), ("e", .evicted),
-        ("t", KeyEventClasses(rawValue: 1 << 10)), ("d", KeyEventClasses(rawValue: 1 << 11)),
+        ("t", .stream), ("d", KeyEventClasses(rawValue: 1 << 11)),
         ("K", .keyspace), ("E", .keyevent), ("m", KeyEventClasses(rawValue: 1 << 12)),
         ("n", .new),
     ]

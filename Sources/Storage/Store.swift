@@ -92,6 +92,8 @@ public import Synchronization
     public var commandClient = Store.noCommand
     /// Whether clients may be waiting for elements of this shard's keys.
     public var hasBlockedClients = false
+    /// Some of them may be in XREADGROUP, which fails when its stream is gone.
+    public var hasBlockedConsumers = false
     /// The owner of the record that changed last, while keyspace notifications are on.
     var changedOwner = RecordOwner.anonymous
 
@@ -163,6 +165,8 @@ public struct StoreCounts {
 public struct SharedStoreState: ~Copyable {
     /// The bits of the `KeyEventClasses` that are published on channels.
     public let keyEvents = Atomic<UInt32>(0)
+    /// `stream-node-max-entries`: XADD and XTRIM with `~` drop this many entries at a time.
+    public let streamTrimStep = Atomic<Int>(100)
     /// Clients that use CLIENT TRACKING.
     public let trackers = Atomic<Int>(0)
     /// Shards whose records have reached their part of `--max-memory`.

@@ -1,3 +1,4 @@
+import Keyspace
 import Testing
 
 @testable import Journal
@@ -44,6 +45,7 @@ struct RDBExample: CustomTestStringConvertible {
             case .set: totals.sets += 1
             case .hash: totals.hashes += 1
             case .sortedSet: totals.sortedSets += 1
+            case .stream: totals.streams += 1
             }
         }
         note(&totals)
@@ -84,6 +86,14 @@ struct RDBExample: CustomTestStringConvertible {
     private static func hash(_ parts: [String], _ endsMs: [Int64] = []) -> RDBEntry {
         RDBEntry(
             database: 0, key: bytes("k"), value: .hash(parts.map { bytes($0) }, endsMs: endsMs))
+    }
+
+    private static var emptiedStream: RDBEntry {
+        var stream = RDBStream()
+        (stream.lastID, stream.entriesAdded) = (LogID(5, 0), 1)
+        stream.groups = [RDBStream.Group(name: bytes("v"), lastID: LogID(5, 0), entriesRead: 1)]
+        stream.groups[0].consumers = [.init(name: bytes("v"), seenMs: 7, activeMs: 6)]
+        return RDBEntry(database: 0, key: bytes("k"), value: .stream(stream))
     }
 
     private static func ranking(_ members: [(String, Double)]) -> RDBEntry {
@@ -251,19 +261,20 @@ struct RDBExample: CustomTestStringConvertible {
                 ranking([("v", 1.5), ("v", .infinity), ("v", -.infinity)]), ranking([("v", 1.5)]),
                 ranking([("a", 2.5)]), ranking([("a", -.infinity)]),
             ]),
-        good(
-            "a stream of the first form",
-            [15] + k + [1] + v + v + [1, 5, 0, 1] + v + [5, 0, 1]
-                + [UInt8](repeating: 7, count: 24) + [1, 1] + v
-                + [UInt8](repeating: 7, count: 8) + [1] + [UInt8](repeating: 7, count: 16)
-        ) {
-            $0.streams = 1
-        },
+        bad(
+            "a stream whose node has no id", [15] + k + [1] + v + v + [1, 5, 0, 0],
+            "a stream contradicts itself"),
+        bad(
+            "a stream with a pending entry that no consumer has",
+            [
+                [15], k, [0, 0, 5, 0, 1], v, [5, 0, 1], [UInt8](repeating: 7, count: 24), [1, 0],
+            ].flatMap { (part: [UInt8]) in part }, "a stream contradicts itself"),
         good(
             "a stream of the third form",
-            [21] + k + [0, 1, 5, 0, 5, 0, 0, 0, 1, 1] + v + [5, 0, 1, 0, 1] + v
-                + [UInt8](repeating: 7, count: 16) + [0]
-        ) { $0.streams = 1 },
+            [
+                [21], k, [0, 0, 5, 0, 0, 0, 0, 0, 1, 1], v, [5, 0, 1, 0, 1], v,
+                [7, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0, 0],
+            ].flatMap { (part: [UInt8]) in part }, [emptiedStream]),
         good(
             "a module's value",
             [7] + k + [0x81, 1, 2, 3, 4, 5, 6, 7, 8] + [1, 5, 2, 0x40, 9, 3, 0, 0, 0, 0, 4]

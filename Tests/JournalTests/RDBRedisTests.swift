@@ -18,6 +18,7 @@ struct RDBRedisTests {
             case .list(let elements): commands.append(words("RPUSH") + [entry.key] + elements)
             case .set(let members): commands.append(words("SADD") + [entry.key] + members)
             case .hash(let parts, _): commands.append(words("HSET") + [entry.key] + parts)
+            case .stream: Issue.record("the dice make no streams")
             case .sortedSet(let members):
                 commands.append(
                     words("ZADD") + [entry.key]
@@ -58,6 +59,7 @@ struct RDBRedisTests {
                 let fields = stride(from: 0, to: parts.count, by: 2)
                 commands.append(words("HMGET") + [entry.key] + fields.map { parts[$0] })
                 expected.append(.list(fields.map { .text(parts[$0 + 1]) }))
+            case .stream: Issue.record("the dice make no streams")
             case .sortedSet(let members):
                 let score = members[0].score
                 commands.append(
@@ -134,7 +136,7 @@ struct RDBRedisTests {
         return lines
     }()
 
-    @Test func `types that have no place here are passed over and counted`() throws {
+    @Test func `every type of a dump is read and counted`() throws {
         let redis = try RedisServer.start(["--maxmemory-policy", "allkeys-lfu"])
         let commands = Self.others.map { $0.split(separator: " ").map { Array($0.utf8) } }
         for reply in try redis.ask(all: commands) {
@@ -148,7 +150,7 @@ struct RDBRedisTests {
         #expect(reading.damage == nil)
         let names = ["after", "before", "hash", "ints", "list", "many", "ranking", "scores"]
         let keys = reading.entries.inOrder.map { String(decoding: $0.key, as: UTF8.self) }
-        #expect(keys == names + ["wide", "words"])
+        #expect(keys == names + ["stream", "wide", "words"])
         let scores = reading.entries.first { $0.key == Array("scores".utf8) }?.value
         let expectedScores = [("c", -Double.infinity), ("a", 1), ("b", 2.5), ("d", .infinity)]
         #expect(
@@ -158,8 +160,13 @@ struct RDBRedisTests {
         (expected.sets, expected.hashes, expected.sortedSets) = (3, 2, 2)
         (expected.streams, expected.functions) = (1, 1)
         #expect(reading.totals == expected)
-        #expect(
-            reading.totals.warning == "1 stream")
+        #expect(reading.totals.warning == nil)
+        guard case .stream(let stream) = reading.entries.inOrder[names.count].value else {
+            Issue.record("the stream is none")
+            return
+        }
+        #expect(stream.count == 599 && stream.entriesAdded == 600)
+        #expect(stream.groups.map { $0.consumers.map(\.pending.count) } == [[], [20, 30]])
         for window in [1, 7, 4096] { #expect(RDBReading(file, window: window) == reading) }
     }
 

@@ -147,7 +147,7 @@ extension Array where Element == RDBEntry {
         map { entry in
             var entry = entry
             switch entry.value {
-            case .string, .list: break
+            case .string, .list, .stream: break
             case .set(let members):
                 entry.value = .set(members.sorted { $0.lexicographicallyPrecedes($1) })
             case .hash(let parts, _):

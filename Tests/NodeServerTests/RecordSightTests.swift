@@ -95,6 +95,20 @@ import Wire
         case .zrange, .zrevrange: .reads([command.rawValue, "zset", "0", "-1"])
         case .zscan: .reads(["zscan", "zset", "0"])
         case .zunion, .zinter, .zintercard, .zdiff: .reads([command.rawValue, "1", "zset"])
+        case .xlen: .reads(["xlen", "stream"])
+        case .xrange: .reads(["xrange", "stream", "-", "+"])
+        case .xrevrange: .reads(["xrevrange", "stream", "+", "-"])
+        case .xread: .reads(["xread", "STREAMS", "stream", "0"])
+        case .xinfo: .reads(["xinfo", "stream", "stream"])
+        case .xpending: .reads(["xpending", "stream", "g"])
+        case .xadd: .changes(["xadd", "anystream", "*", "f", "1"])
+        case .xtrim: .changes(["xtrim", "anystream", "MAXLEN", "9"])
+        case .xdel: .changes(["xdel", "anystream", "9"])
+        case .xsetid: .changes(["xsetid", "anystream", "1"])
+        case .xgroup: .changes(["xgroup", "createconsumer", "anystream", "g", "c"])
+        case .xreadgroup: .changes(["xreadgroup", "GROUP", "g", "c", "STREAMS", "anystream", ">"])
+        case .xack: .changes(["xack", "anystream", "g", "1"])
+        case .xclaim, .xautoclaim: .changes([command.rawValue, "anystream", "g", "c", "0", "1"])
         case .keys: .lists(["keys", "*"])
         case .scan: .lists(["scan", "0", "COUNT", "1000"])
         case .randomkey: .lists(["randomkey"])
@@ -195,11 +209,13 @@ import Wire
         }
     }
 
-    /// A hash, a set and a sorted set whose names begin like this.
+    /// A hash, a set, a sorted set and a stream whose names begin like this.
     private static func fill(_ prefix: String, _ caller: RESPCaller) throws {
         _ = try caller.ask("HSET", prefix + "hash", "f", "1", "g", "1")
         _ = try caller.ask("SADD", prefix + "set", "a", "b")
         _ = try caller.ask("ZADD", prefix + "zset", "1", "a", "2", "b")
+        _ = try caller.ask("XADD", prefix + "stream", "*", "f", "1")
+        _ = try caller.ask("XGROUP", "CREATE", prefix + "stream", "g", "0")
     }
 
     private func check(
@@ -286,6 +302,8 @@ import Wire
                     _ = try alice.ask("RPUSH", key, "a", "a")
                 } else if key.hasPrefix("anyhash") {
                     _ = try alice.ask("HSET", key, "f", "1", "g", "1")
+                } else if key.hasPrefix("anystream") {
+                    _ = try alice.ask("XGROUP", "CREATE", key, "g", "0", "MKSTREAM")
                 } else if key.hasPrefix("anyset") {
                     _ = try alice.ask("SADD", key, "a", "b")
                 } else {

@@ -33,7 +33,8 @@ import Testing
         var commands: [[[UInt8]]] = []
         for line in [
             "DBSIZE", "GET greeting", "GET number", "LRANGE list 0 -1", "GET long",
-            "PEXPIRETIME long", "SELECT 5", "DBSIZE", "GET elsewhere", "LRANGE other 0 -1",
+            "PEXPIRETIME long", "XRANGE log - +", "SELECT 5", "DBSIZE", "GET elsewhere",
+            "LRANGE other 0 -1",
             "PEXPIRETIME other", "GET bytes", "GET large",
         ] { commands.append(words(line)) }
         commands += (0..<500).map { words("GET key:\($0)") }
@@ -47,11 +48,8 @@ import Testing
         try write(original, to: directory + "/in.rdb")
         let data = directory + "/data"
         let imported = try Server.run(["import", directory + "/in.rdb"], directory: data)
-        // A stream has no place here, and a script must be able to tell.
-        #expect(imported.exit == .code(3))
+        #expect(imported.exit == .code(0))
         #expect(imported.logLines.contains { $0.contains("imported") && $0.contains("lists=2") })
-        #expect(
-            imported.logLines.contains { $0.contains("not imported") && $0.contains("1 stream") })
         let again = try Server.run(["import", directory + "/in.rdb"], directory: data)
         #expect(again.exit == .code(1))
         #expect(again.logLines.last?.contains("holds records already") == true)
@@ -60,8 +58,8 @@ import Testing
         #expect(exported.exit == .code(0))
         var before = try contents(of: original)
         let after = try contents(of: try #require(fileBytes(directory + "/out.rdb")))
-        // The stream did not come along, and what had expired is not counted.
-        #expect(after[0] == .number(5))
+        // What had expired is not counted.
+        #expect(after[0] == .number(6))
         before[0] = after[0]
         #expect(before == after)
     }

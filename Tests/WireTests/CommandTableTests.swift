@@ -25,7 +25,7 @@ import Testing
             #expect(
                 facts.acrossShards == row.acrossShards && facts.slices == row.slices, "\(row.name)")
             // Scripts and WATCH have a coordinator of their own, and channels are not keys.
-            guard facts.hasKeys, !facts.hasOneKey,
+            guard facts.hasKeys, !facts.hasOneKey, row.keys != .secondIfAny,
                 ![.scripting, .transactions, .pubsub].contains(row.group)
             else { continue }
             #expect(row.acrossShards != .none, "\(row.name)")

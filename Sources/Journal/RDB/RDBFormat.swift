@@ -23,6 +23,7 @@ public enum RDBValue: Equatable, Sendable {
     /// never.
     case hash([[UInt8]], endsMs: [Int64] = [])
     case sortedSet([RDBScored])
+    case stream(RDBStream)
 }
 
 /// Which server's format to write. The two differ in hashes whose fields expire, and neither reads
@@ -60,7 +61,11 @@ public struct RDBLimits: Sendable {
     public var valueBytesMax: Int
     public var keyBytesMax: Int
 
-    public init(valueBytesMax: Int, keyBytesMax: Int) {
+    /// The limit for all entries of a stream. `valueBytesMax` bounds each of them.
+    public var streamBytesMax: Int
+
+    public init(valueBytesMax: Int, keyBytesMax: Int, streamBytesMax: Int? = nil) {
+        self.streamBytesMax = streamBytesMax ?? valueBytesMax
         self.valueBytesMax = valueBytesMax
         self.keyBytesMax = keyBytesMax
     }
@@ -78,10 +83,10 @@ public struct RDBTotals: Equatable, Sendable {
     public var sets = 0
     public var hashes = 0
     public var sortedSets = 0
+    public var streams = 0
     public var functions = 0
     /// Skipped because this store has no such type.
     public var otherHashes = 0
-    public var streams = 0
     public var modules = 0
     /// Skipped because they are longer than the limits.
     public var longValues = 0
@@ -93,14 +98,13 @@ public struct RDBTotals: Equatable, Sendable {
 
     public init() {}
 
-    public var kept: Int { strings + lists + sets + hashes + sortedSets }
+    public var kept: Int { strings + lists + sets + hashes + sortedSets + streams }
 
     public var passedOver: Int { passed.reduce(0) { $0 + $1.count } }
 
     private var passed: [(count: Int, one: String, many: String)] {
         [
             (otherHashes, "hash in the form of Redis 2.4", "hashes in the form of Redis 2.4"),
-            (streams, "stream", "streams"),
             (modules, "module's value", "modules' values"),
             (longValues, "value that is too long", "values that are too long"),
             (longKeys, "key that is too long", "keys that are too long"),
@@ -108,7 +112,7 @@ public struct RDBTotals: Equatable, Sendable {
         ]
     }
 
-    /// A summary of the skipped items, such as `2 sets, 1 stream`; nil if there are none.
+    /// A summary of the skipped items, such as `2 empty keys, 1 empty list`; nil if there are none.
     public var warning: String? {
         let parts = passed.filter { $0.count > 0 }.map { count, one, many in
             "\(count) \(count == 1 ? one : many)"
@@ -160,6 +164,7 @@ enum RDBFormat {
         static let set: UInt8 = 2
         static let hash: UInt8 = 4
         static let sortedSet: UInt8 = 5
+        static let stream: UInt8 = 19
         static let expiringHash: UInt8 = 24
         static let expiringHashOfValkey: UInt8 = 22
     }

@@ -1,6 +1,6 @@
 /// The grammar of an RDB file. The reader follows it and knows nothing of types.
 enum RDBPart {
-    // Parts that are skipped.
+    // Parts that are skipped, except in a stream.
 
     /// A length or a number in the encoding of lengths.
     case length
@@ -44,7 +44,7 @@ enum RDBPart {
 }
 
 /// The kind of item that a sequence of parts encodes, for the totals.
-enum RDBItem {
+enum RDBItem: Equatable {
     case none
     case string, list
     case set, hash, sortedSet
@@ -52,7 +52,8 @@ enum RDBItem {
     case packedExpiringHash
     /// A hash in a pre-2012 format, which is skipped.
     case otherHash
-    case stream, module, function
+    case stream(version: Int)
+    case module, function
 }
 
 extension RDBPart {
@@ -97,9 +98,9 @@ extension RDBPart {
         case 10: (.list, [.key, .ziplist])
         case 14: (.list, [.key, .times([.ziplist])])
         case 18: (.list, [.key, .times([.container, .node])])
-        case 15: (.stream, [.key] + stream(version: 1))
-        case 19: (.stream, [.key] + stream(version: 2))
-        case 21: (.stream, [.key] + stream(version: 3))
+        case 15: (.stream(version: 1), [.key] + stream(version: 1))
+        case 19: (.stream(version: 2), [.key] + stream(version: 2))
+        case 21: (.stream(version: 3), [.key] + stream(version: 3))
         // Hashes whose fields expire; 22 and 23 are those of a release candidate.
         case 22: (.hash, [.key, .times([.fieldEnd, .element, .element])])
         case 23: (.packedExpiringHash, [.key, .listpack])

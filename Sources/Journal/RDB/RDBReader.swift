@@ -68,6 +68,7 @@ public struct RDBReader {
     private var endsMs: [Int64] = []
     /// The base time of relative field expiries: a `fieldEnd` of 1 means this time.
     private var earliestEndMs: UInt64 = 1
+    private var stream = RDBStreamParts()
     private var listBytes = 0
     private var fate = Fate.kept
 
@@ -263,13 +264,14 @@ public struct RDBReader {
             elements = []
             scores = []
             endsMs = []
+            stream = RDBStreamParts()
             earliestEndMs = 1
             listBytes = 0
             fate = .kept
         }
         switch item {
         case .otherHash: totals.otherHashes += 1
-        case .stream: totals.streams += 1
+        case .stream(let version) where fate == .kept: return try streamEntry(version)
         case .module: totals.modules += 1
         default:
             switch fate {
@@ -310,6 +312,18 @@ public struct RDBReader {
             value = .string(text)
         }
         return RDBEntry(database: database, key: key, value: value, expiresAtMs: expiresAtMs)
+    }
+
+    private mutating func streamEntry(_ version: Int) throws(RDBDamage) -> RDBEntry? {
+        do throws(RDBStream.Refusal) {
+            let value = RDBValue.stream(try RDBStream(stream, version: version, limits))
+            totals.streams += 1
+            return RDBEntry(database: database, key: key, value: value, expiresAtMs: expiresAtMs)
+        } catch {
+            guard error == .tooLong else { throw RDBDamage(offset, "a stream contradicts itself") }
+            totals.longValues += 1
+            return nil
+        }
     }
 
     private mutating func separateEnds() throws(RDBDamage) {
@@ -357,6 +371,7 @@ public struct RDBReader {
         case .module: return try readModulePart()
         case .times(let parts):
             guard let count = try takeLength() else { return false }
+            if keepsStream { stream.numbers.append(count) }
             // The row resumes after this part once the nested parts are read.
             rows[last].next += 1
             if count > 0 { rows.append(Row(parts: parts, rounds: count)) }
@@ -370,7 +385,20 @@ public struct RDBReader {
 
     private mutating func readPlain(_ part: RDBPart) throws(RDBDamage) -> Bool {
         switch part {
-        case .length: return try takeLength() != nil
+        case .length:
+            guard let number = try takeLength() else { return false }
+            if keepsStream { stream.numbers.append(number) }
+            return true
+        case .string where keepsStream:
+            // A node holds an entry of the greatest size after others, and its names twice.
+            guard let text = try takeString(max: limits.valueBytesMax * 3) else { return false }
+            keepForStream(text.bytes)
+            return true
+        case .bytes(let count) where keepsStream:
+            guard isThere(count) else { return false }
+            keepForStream(Array(bytes[at..<(at + count)]))
+            at += count
+            return true
         case .string: return try passString()
         case .bytes(let count):
             passing = UInt64(count)
@@ -474,6 +502,17 @@ public struct RDBReader {
         elements = []
         scores = []
         text = []
+        stream = RDBStreamParts()
+    }
+
+    private var keepsStream: Bool {
+        if case .stream = item { fate == .kept } else { false }
+    }
+
+    private mutating func keepForStream(_ part: [UInt8]?) {
+        listBytes += (part?.count ?? 0) + RDBLimits.elementCostBytes
+        guard let part, listBytes / 2 <= limits.streamBytesMax else { return fail(.valueTooLong) }
+        stream.strings.append(part)
     }
 
     private mutating func readKey() throws(RDBDamage) -> Bool {

@@ -1,4 +1,6 @@
-/// Writes an RDB file that Redis 7.0 and later load: strings, lists, hashes, sets and sorted sets, with
+import Keyspace
+
+/// Writes an RDB file that Redis 7.0 and later load: strings, lists, collections and streams, with
 /// their expiries, of any number of databases.
 ///
 /// ```swift
@@ -23,13 +25,10 @@ public struct RDBWriter {
     /// The list being built: its finished nodes, and the elements of its current node.
     private var nodes: [UInt8] = []
     private var nodeCount: UInt64 = 0
-    private var listpack: [UInt8] = []
-    private var listpackCount = 0
+    private var listpack = RDBListpack()
 
     /// A node holds about as much as Redis puts into one (list-max-listpack-size -2).
     private static let nodeBytesMax = 8 << 10
-    private static let listpackHeaderCount = 6
-    private static let listpackCountMax = 0xFFFE
 
     /// `compresses` is Redis' rdbcompression: strings and list nodes in LZF where that is
     /// shorter.
@@ -92,6 +91,7 @@ public struct RDBWriter {
                     parts[2 * place], parts[2 * place + 1], endMs: earliest == 0 ? 0 : endsMs[place]
                 )
             }
+        case .stream(let whole): stream(entry.key, whole, expiresAtMs: entry.expiresAtMs)
         case .sortedSet(let members):
             begin(.sortedSet, entry.key, members.count, expiresAtMs: entry.expiresAtMs)
             for one in members {
@@ -162,7 +162,7 @@ public struct RDBWriter {
     public mutating func beginList() {
         nodes.removeAll(keepingCapacity: true)
         nodeCount = 0
-        clearListpack()
+        listpack = RDBListpack()
     }
 
     public mutating func element(_ element: [UInt8]) {
@@ -173,19 +173,12 @@ public struct RDBWriter {
             nodeCount += 1
             return
         }
-        if listpack.count + element.count > Self.nodeBytesMax
-            || listpackCount == Self.listpackCountMax
+        if listpack.bytes.count + element.count > Self.nodeBytesMax
+            || listpack.count == RDBListpack.countMax
         {
             endNode()
         }
-        let start = listpack.count
-        if let number = Self.number(element, digitsMax: 19) {
-            Self.listpack(number, &listpack)
-        } else {
-            Self.listpack(element, &listpack)
-        }
-        Self.listpackBack(listpack.count - start, &listpack)
-        listpackCount += 1
+        listpack.add(element)
     }
 
     /// A list without elements is not written: no server would accept it.
@@ -200,62 +193,55 @@ public struct RDBWriter {
     }
 
     private mutating func endNode() {
-        guard listpackCount > 0 else { return }
-        listpack.append(0xFF)
-        for place in 0..<4 {
-            listpack[place] = UInt8(truncatingIfNeeded: listpack.count >> (8 * place))
-        }
-        listpack[4] = UInt8(truncatingIfNeeded: listpackCount)
-        listpack[5] = UInt8(truncatingIfNeeded: listpackCount >> 8)
+        guard listpack.count > 0 else { return }
         Self.length(RDBFormat.Container.packed, &nodes)
-        Self.string(listpack, compresses: compresses, into: &nodes)
+        Self.string(listpack.end(), compresses: compresses, into: &nodes)
         nodeCount += 1
-        clearListpack()
     }
 
-    private mutating func clearListpack() {
-        listpack.removeAll(keepingCapacity: true)
-        listpack.append(contentsOf: repeatElement(0, count: Self.listpackHeaderCount))
-        listpackCount = 0
-    }
+    // MARK: Streams
 
-    private static func listpack(_ number: Int64, _ out: inout [UInt8]) {
-        let width: Int
-        switch number {
-        case 0...127:
-            out.append(UInt8(number))
-            return
-        case -4096...4095:
-            out.append(0xC0 | UInt8(number >> 8 & 0x1F))
-            out.append(UInt8(truncatingIfNeeded: number))
-            return
-        case -(1 << 15)..<1 << 15: (width, _) = (2, out.append(0xF1))
-        case -(1 << 23)..<1 << 23: (width, _) = (3, out.append(0xF2))
-        case -(1 << 31)..<1 << 31: (width, _) = (4, out.append(0xF3))
-        default: (width, _) = (8, out.append(0xF4))
+    private mutating func stream(_ key: [UInt8], _ whole: RDBStream, expiresAtMs: Int64?) {
+        var stream = whole
+        stream.closeNode()
+        expiry(expiresAtMs)
+        bytes.append(RDBFormat.Kind.stream)
+        string(key)
+        length(UInt64(stream.nodes.count))
+        for node in stream.nodes {
+            string(node.base.packed)
+            string(node.listpack)
         }
-        for place in 0..<width { out.append(UInt8(truncatingIfNeeded: number >> (8 * place))) }
+        length(UInt64(stream.count))
+        for one in [stream.lastID, stream.firstID, stream.deletedIDMax] { id(one) }
+        length(UInt64(stream.entriesAdded))
+        length(UInt64(stream.groups.count))
+        for one in stream.groups { group(one) }
     }
 
-    private static func listpack(_ text: [UInt8], _ out: inout [UInt8]) {
-        switch text.count {
-        case ..<64: out.append(0x80 | UInt8(text.count))
-        case ..<4096:
-            out.append(0xE0 | UInt8(text.count >> 8))
-            out.append(UInt8(truncatingIfNeeded: text.count))
-        default:
-            out.append(0xF0)
-            for place in 0..<4 { out.append(UInt8(truncatingIfNeeded: text.count >> (8 * place))) }
+    private mutating func group(_ group: RDBStream.Group) {
+        string(group.name)
+        id(group.lastID)
+        length(UInt64(bitPattern: group.entriesRead ?? -1))
+        let pending = group.consumers.flatMap(\.pending).sorted { $0.id < $1.id }
+        length(UInt64(pending.count))
+        for one in pending {
+            bytes += one.id.packed
+            word(UInt64(bitPattern: one.deliveredMs), 8)
+            length(UInt64(clamping: one.deliveries))
         }
-        out.append(contentsOf: text)
+        length(UInt64(group.consumers.count))
+        for consumer in group.consumers {
+            string(consumer.name)
+            word(UInt64(bitPattern: consumer.seenMs), 8)
+            length(UInt64(consumer.pending.count))
+            for one in consumer.pending { bytes += one.id.packed }
+        }
     }
 
-    private static func listpackBack(_ length: Int, _ out: inout [UInt8]) {
-        let count = RDBPacked.backCount(length)
-        for place in 0..<count {
-            let seven = UInt8(length >> (7 * (count - 1 - place)) & 0x7F)
-            out.append(place == 0 ? seven : seven | 0x80)
-        }
+    private mutating func id(_ id: LogID) {
+        length(id.ms)
+        length(id.sequence)
     }
 
     // MARK: Pieces

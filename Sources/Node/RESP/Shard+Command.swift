@@ -164,7 +164,7 @@ extension Shard {
         var flags = facts.flags
         switch facts.command {
         case .client, .config, .object, .command, .pubsub, .cluster, .slowlog, .latency, .memory,
-            .acl, .script, .function:
+            .acl, .script, .function, .xgroup, .xinfo:
             guard words.count > 1 else { break }
             guard let row = unsafe resp.pointee.out.subcommand(of: facts.command, words) else {
                 return false
@@ -344,6 +344,9 @@ extension Shard {
         case .save:
             countCommand(facts)
             unsafe save(line, session)
+        case .xread where facts.flags.contains(.blocking) && !facts.blocks(words),
+            .xreadgroup where facts.flags.contains(.blocking) && !facts.blocks(words):
+            return unsafe runAnywhere(line, session, facts.unblocking, words)
         case .eval, .evalsha, .evalRO, .evalshaRO, .fcall, .fcallRO:
             countCommand(facts)
             guard unsafe hasScript(facts, words, into: &resp.pointee.out) else { return true }

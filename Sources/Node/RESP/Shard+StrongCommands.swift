@@ -43,6 +43,8 @@ extension Shard {
         case .debug: use = unsafe words[1].isOption("populate") ? .unsupported : .none
         case .sort, .sortRO: use = sortsByOtherKeys(words) ? .unsupported : .keys
         case .keys, .scan, .dbsize, .randomkey, .object, .watch: use = .look
+        // A reader changes nothing, so it can wait for the writes that this node merges.
+        case .xread where facts.blocks(words): use = .look
         // A script without keys runs as usual, and its commands are checked one by one.
         case let command where command.runsScript:
             use = facts.keys(words).first == nil ? .none : .keys
@@ -79,7 +81,7 @@ extension Shard {
             guard let agreement else { return unsafe awaitAgreement(line, session) }
             return agreement ? .proceed : refuseCommand(.noMajority)
         case .keys:
-            if facts.flags.contains(.blocking) { return refuseCommand(Self.notOnStrongTables) }
+            if facts.blocks(words) { return refuseCommand(Self.notOnStrongTables) }
             guard mail.pending.hasFreeForRequest else { return waitForSlot() }
             let resp = unsafe resp
             if facts.command.runsScript, unsafe !hasScript(facts, words, into: &resp.pointee.out) {

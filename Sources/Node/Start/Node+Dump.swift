@@ -60,8 +60,13 @@ extension Node {
 
     /// The largest keys and values that an import accepts.
     static func dumpLimits(_ configuration: Configuration) -> RDBLimits {
-        RDBLimits(valueBytesMax: configuration.valueBytesMax, keyBytesMax: Key.bytesMax)
+        RDBLimits(
+            valueBytesMax: configuration.valueBytesMax, keyBytesMax: Key.bytesMax,
+            streamBytesMax: importedStreamBytesMax)
     }
+
+    /// An import holds one stream in memory at a time.
+    private static var importedStreamBytesMax: Int { 4 << 30 }
 
     /// The exit status if some records were left out, so that a script can notice it.
     private static var leftOutCode: Int32 { 3 }
@@ -107,7 +112,7 @@ extension Node {
                 var page = unsafe loader.pointee.keyspace.list(
                     number, prefix: all, after: all, steps: .max)
                 while let record = unsafe loader.pointee.keyspace.next(&page, at: nowMs) {
-                    try export.add(DumpRow(record))
+                    try unsafe export.add(record, in: &loader.pointee.keyspace)
                 }
             }
             try export.end()

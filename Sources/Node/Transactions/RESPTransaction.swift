@@ -75,6 +75,7 @@ import Wire
     var kept: [UInt8] = []
     /// The progress of a command with very many keys, which is executed part by part.
     var batches: KeyBatches? = nil
+    var streams = StreamsAcross()
     /// The script that runs as the current command.
     var script: ScriptRun? = nil
     /// The progress of collecting the keys to lock: the current command, and the current word of

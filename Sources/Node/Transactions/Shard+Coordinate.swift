@@ -113,8 +113,9 @@ extension Shard {
 
     /// Retries a blocked command. False: the journal has no room for the transaction's end record.
     mutating func begin(again parked: ParkedCommand, _ ticket: UInt64) -> Bool {
-        let reservedBytes = unsafe TransactionEnd.bytes(others: state.pointee.shardCount - 1)
-        guard store.reserveJournal(reservedBytes) else { return false }
+        let others = unsafe state.pointee.shardCount - 1
+        let reservedBytes = parked.queue.writes ? TransactionEnd.bytes(others: others) : 0
+        guard reservedBytes == 0 || store.reserveJournal(reservedBytes) else { return false }
         let place = UnsafeMutablePointer<RESPTransaction>.allocate(capacity: 1)
         unsafe place.initialize(
             to: RESPTransaction(

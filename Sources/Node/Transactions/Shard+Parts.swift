@@ -58,6 +58,8 @@ extension Shard {
         case .info: return unsafe sendInfo(transaction, number, facts, context, words)
         case .client: return unsafe sendClients(transaction, number, context, words)
         case .randomkey: return unsafe sendRandomKey(transaction, number, facts, context)
+        case .xread, .xreadgroup:
+            return unsafe sendStreamReads(transaction, number, facts, context, words)
         case .smove: return unsafe sendMember(transaction, number, context, words)
         case .sort, .sortRO: return unsafe sendSorting(transaction, number, facts, context, words)
         default:

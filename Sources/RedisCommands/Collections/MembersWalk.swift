@@ -41,6 +41,8 @@ public struct MembersWalk {
     var cursor = ListCursor(place: 0, index: 0)
     /// COPY and RENAME: when the source expires; 0 if it does not.
     var sourceExpiresAt: Int64 = 0
+    /// XRANGE and XREVRANGE: the id of the next entry.
+    var streamID: LogID?
     /// The index of the current collection, and how many of its members have been visited.
     private var source = 0
     private var passed = 0

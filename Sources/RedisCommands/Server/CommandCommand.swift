@@ -221,7 +221,7 @@ extension Call {
             out.array(1)
             return unsafe out.bulk(words[2 + sub.keys.first])
         }
-        guard row.keys.first > 0 || row.keys.countAt > 0 else {
+        guard row.keys.first > 0 || row.keys.countAt > 0 || row.keys == .afterStreams else {
             return out.error("ERR The command has no key arguments")
         }
         guard row.takes(count) else {

@@ -21,7 +21,7 @@ extension Call {
             for place in 2..<words.count {
                 let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
                 let record = store.keyspace.get(key, at: store.wallMs)
-                out.line((record.map(Self.digest) ?? ValueDigest()).text)
+                out.line((record.map(digest(of:)) ?? ValueDigest()).text)
             }
         case ("object", 3): describe()
         case ("populate", 3...5): populate()
@@ -67,7 +67,7 @@ extension Call {
                 table, prefix: nothing, after: nothing, steps: .max)
             while let record = store.keyspace.next(&page, at: store.wallMs) {
                 var one = ValueDigest(unsafe Array(record.key) + [UInt8(database)])
-                one.append(Self.digest(of: record))
+                one.append(digest(of: record))
                 if record.expiresAt != 0 { one.append(ValueDigest("expires".utf8)) }
                 all.add(one)
             }
@@ -75,9 +75,15 @@ extension Call {
         return all
     }
 
-    private static func digest(of record: Record) -> ValueDigest {
+    private func digest(of record: Record) -> ValueDigest {
         var all = ValueDigest()
-        switch DumpExport.value(of: record) {
+        switch store.redisValue(of: record) {
+        case nil: break
+        case .stream(let stream):
+            stream.each { id, parts in
+                for part in [id.packed] + parts { all.append(ValueDigest(part)) }
+                return true
+            }
         case .string(let bytes): all.append(ValueDigest(bytes))
         case .list(let elements): for element in elements { all.append(ValueDigest(element)) }
         case .set(let members): for member in members { all.add(ValueDigest(member)) }

@@ -8,7 +8,7 @@ import Wire
 /// Writes records to an RDB file that redis-server can load.
 ///
 /// A JSON string is written as its characters, other JSON as its text, bytes as bytes, and a list,
-/// a hash or a set as such. A client of the Redis protocol sees the same. The file can contain only tables that
+/// a collection or a stream as such. A client of the Redis protocol sees the same. The file can contain only tables that
 /// are Redis databases.
 public final class DumpExport {
     private var writer: RDBWriter
@@ -18,6 +18,8 @@ public final class DumpExport {
     /// The database of the next record.
     public private(set) var database: UInt64?
     public private(set) var written = 0
+    /// The streams whose parts are arriving, by database and key: at most one for each shard.
+    private var streams: [UInt64?: [[UInt8]: RDBStream]] = [:]
 
     private static let bufferBytes = 256 << 10
 
@@ -72,7 +74,7 @@ public final class DumpExport {
                 unsafe writer.text(Array(member.name))
                 if row.kind == .sortedSet { writer.score(member.score) }
             }
-        case .log: return
+        case .log: return try unsafe addPart(row.value, key, expiresAtMs)
         case .json: writer.string(key, unsafe Self.text(row.value), expiresAtMs: expiresAtMs)
         case .bytes: writer.string(key, unsafe Array(row.value), expiresAtMs: expiresAtMs)
         }
@@ -80,12 +82,47 @@ public final class DumpExport {
         if writer.count >= Self.bufferBytes { try drain() }
     }
 
-    /// Converts a record's value to its Redis form.
-    public static func value(of record: Record) -> RDBValue {
+    /// Adds a record of any kind, in one step.
+    public func add(_ record: Record, in keyspace: inout Keyspace) throws(SystemError) {
+        guard record.kind == .log else { return try add(DumpRow(record)) }
+        guard let stream = RDBStream(record, in: &keyspace) else { throw incomplete }
+        try add(stream, unsafe Array(record.key), record.expiresAt == 0 ? nil : record.expiresAt)
+    }
+
+    /// The file needs a stream in one piece, so its parts are gathered.
+    private func addPart(_ value: UnsafeRawBufferPointer, _ key: [UInt8], _ expiresAtMs: Int64?)
+        throws(SystemError)
+    {
+        let (part, label, bytes) = unsafe DumpRows.part(value)
+        switch part {
+        case .broken: throw incomplete
+        case .end, .dropped:
+            let stream = streams[database]?.removeValue(forKey: key)
+            if let stream, part == .end { try add(stream, key, expiresAtMs) }
+        default:
+            unsafe streams[database, default: [:]][key, default: RDBStream()].take(
+                part, label, bytes)
+        }
+    }
+
+    private func add(_ stream: RDBStream, _ key: [UInt8], _ expiresAtMs: Int64?) throws(SystemError)
+    {
+        writer.write(
+            RDBEntry(database: 0, key: key, value: .stream(stream), expiresAtMs: expiresAtMs))
+        written += 1
+        if writer.count >= Self.bufferBytes { try drain() }
+    }
+
+    private var incomplete: SystemError {
+        SystemError("read a stream", ENODATA, hint: "save again once this node has caught up")
+    }
+
+    /// Converts a record's value to its Redis form. nil: a page of a log is not on this node.
+    static func value(of record: Record, in keyspace: inout Keyspace) -> RDBValue? {
         switch record.kind {
         case .json: return .string(unsafe text(record.value))
         case .bytes: return .string(unsafe Array(record.value))
-        case .log: return .string(unsafe Array(record.written))
+        case .log: return RDBStream(record, in: &keyspace).map { .stream($0) }
         case .list:
             let list = unsafe ListForm(record.value)
             var elements: [[UInt8]] = []
@@ -155,6 +192,13 @@ public final class DumpExport {
         ) { room, count in
             count = unsafe JSONString.decode(json, into: UnsafeMutableRawBufferPointer(room)) ?? 0
         }
+    }
+}
+
+extension Store {
+    /// nil: a page of a log is not on this node.
+    public mutating func redisValue(of record: Record) -> RDBValue? {
+        DumpExport.value(of: record, in: &keyspace)
     }
 }
 

@@ -64,7 +64,7 @@ public struct DumpImport {
             "imported", ("file", file.path), ("written_by", reader.writtenBy ?? "unknown"),
             ("strings", reader.totals.strings), ("lists", reader.totals.lists),
             ("hashes", reader.totals.hashes), ("sets", reader.totals.sets),
-            ("sorted_sets", reader.totals.sortedSets),
+            ("sorted_sets", reader.totals.sortedSets), ("streams", reader.totals.streams),
             ("expired", expired), ("ms", Clock.monotonicMs() - began))
         if let warning = reader.totals.warning {
             log.warn(
@@ -114,15 +114,21 @@ public struct DumpImport {
         var expired = 0
         let reader: RDBReader
         do throws(LoadFailure) {
+            var streams = try StreamImport(nowMs: nowMs)
             reader = try file.read { (entry) throws(LoadFailure) in
                 if let end = entry.expiresAtMs, end <= nowMs {
                     expired += 1
                     return
                 }
-                add(entry, in: DumpNames.table(of: entry.database), clock.next(at: nowMs), to: rows)
-                guard rows.isFull else { return }
-                do throws(DiskFailure) { try snapshot.add(rows) } catch {
-                    throw LoadFailure(error, in: directory)
+                let table = DumpNames.table(of: entry.database)
+                guard case .stream(let stream) = entry.value else {
+                    add(entry, in: table, clock.next(at: nowMs), to: rows)
+                    return try flush(rows, to: snapshot)
+                }
+                try streams.add(stream, of: entry, in: table) {
+                    (record, table) throws(LoadFailure) in
+                    add(record, in: table, to: rows)
+                    try flush(rows, to: snapshot)
                 }
             }
         } catch {
@@ -151,31 +157,52 @@ public struct DumpImport {
         return (reader, expired)
     }
 
+    private func flush(_ rows: SnapshotRows, to snapshot: SnapshotFile) throws(LoadFailure) {
+        guard rows.isFull else { return }
+        do throws(DiskFailure) { try snapshot.add(rows) } catch {
+            throw LoadFailure(error, in: directory)
+        }
+    }
+
+    /// Adds the head of a log, or one of its parts.
+    private func add(_ built: Record, in table: [UInt8], to rows: SnapshotRows) {
+        var record = JournalRecord()
+        (record.stamp, record.created, record.version) = (built.stamp, built.created, 1)
+        (record.expiresAt, record.valueKind) = (built.expiresAt, built.kind)
+        unsafe add(record, built.key, built.written, in: table, to: rows)
+    }
+
     private func add(_ entry: RDBEntry, in table: [UInt8], _ stamp: Stamp, to rows: SnapshotRows) {
         var record = JournalRecord()
         record.stamp = stamp
         record.created = stamp
         record.version = 1
         record.expiresAt = entry.expiresAtMs ?? 0
-        let (kind, value) = Self.value(of: entry.value)
+        guard let (kind, value) = Self.value(of: entry.value) else { return }
         record.valueKind = kind
-        unsafe table.withUnsafeBytes { table in
-            unsafe entry.key.withUnsafeBytes { key in
-                unsafe value.withUnsafeBytes { value in
-                    let offset = unsafe Slot.offset(.shared, table: table)
-                    record.slot = unsafe Slot.of(key, offset: offset)
-                    unsafe record.table = table
-                    unsafe record.key = key
-                    unsafe record.value = value
-                    rows.add(record)
-                }
-            }
+        unsafe entry.key.withUnsafeBytes { key in
+            unsafe value.withUnsafeBytes { unsafe add(record, key, $0, in: table, to: rows) }
         }
     }
 
-    /// Encodes a value of Redis as the value of a record.
-    public static func value(of value: RDBValue) -> (ValueKind, [UInt8]) {
+    private func add(
+        _ head: JournalRecord, _ key: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer,
+        in table: [UInt8], to rows: SnapshotRows
+    ) {
+        var record = head
+        unsafe table.withUnsafeBytes { table in
+            record.slot = unsafe Slot.of(key, offset: Slot.offset(.shared, table: table))
+            unsafe record.table = table
+            unsafe record.key = key
+            unsafe record.value = value
+            rows.add(record)
+        }
+    }
+
+    /// Encodes a value of Redis as the value of a record. nil: it is a stream, which takes several.
+    public static func value(of value: RDBValue) -> (ValueKind, [UInt8])? {
         switch value {
+        case .stream: return nil
         case .string(let bytes): return (.bytes, bytes)
         case .list(let elements): return (.list, list(of: elements))
         case .set(let members):

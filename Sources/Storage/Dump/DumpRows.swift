@@ -29,17 +29,42 @@ import Machine
     var isFull: Bool { fill >= Self.bytesTarget }
 
     func add(_ record: Record) {
-        let key = unsafe record.key
-        let value = unsafe record.value
-        let count = Self.headBytes + key.count + value.count
+        unsafe add(record.kind, record.key, [], record.value, record.expiresAt)
+    }
+
+    /// The value of a log's row is: part u8 · length of the label u16 · label · bytes.
+    func add(
+        _ part: StreamExport.Part, _ label: [UInt8], _ bytes: UnsafeRawBufferPointer,
+        of key: UnsafeRawBufferPointer, expiresAt: Int64
+    ) {
+        let head = [part.rawValue, UInt8(label.count & 0xFF), UInt8(label.count >> 8)] + label
+        unsafe add(.log, key, head, bytes, expiresAt)
+    }
+
+    static func part(_ value: UnsafeRawBufferPointer)
+        -> (StreamExport.Part, label: [UInt8], UnsafeRawBufferPointer)
+    {
+        let end = unsafe 3 + Int(value.loadUnaligned(fromByteOffset: 1, as: UInt16.self))
+        let part = unsafe StreamExport.Part(rawValue: value[0]) ?? .broken
+        return unsafe (part, Array(value[3..<end]), .init(rebasing: value[end...]))
+    }
+
+    /// The value is `head` and `rest` together.
+    private func add(
+        _ kind: ValueKind, _ key: UnsafeRawBufferPointer, _ head: [UInt8],
+        _ rest: UnsafeRawBufferPointer, _ expiresAt: Int64
+    ) {
+        let valueCount = head.count + rest.count
+        let count = Self.headBytes + key.count + valueCount
         if fill + count > capacity { grow(to: max(fill + count, 2 * capacity)) }
         let place = unsafe bytes + fill
-        unsafe place.storeBytes(of: record.kind.rawValue, as: UInt8.self)
+        unsafe place.storeBytes(of: kind.rawValue, as: UInt8.self)
         unsafe place.storeBytes(of: UInt16(key.count), toByteOffset: 1, as: UInt16.self)
-        unsafe place.storeBytes(of: UInt32(value.count), toByteOffset: 3, as: UInt32.self)
-        unsafe place.storeBytes(of: record.expiresAt, toByteOffset: 7, as: Int64.self)
+        unsafe place.storeBytes(of: UInt32(valueCount), toByteOffset: 3, as: UInt32.self)
+        unsafe place.storeBytes(of: expiresAt, toByteOffset: 7, as: Int64.self)
         unsafe copy(key, to: place + Self.headBytes)
-        unsafe copy(value, to: place + Self.headBytes + key.count)
+        unsafe head.withUnsafeBytes { unsafe copy($0, to: place + Self.headBytes + key.count) }
+        unsafe copy(rest, to: place + count - rest.count)
         fill += count
     }
 

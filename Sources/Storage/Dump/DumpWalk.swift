@@ -11,6 +11,8 @@ import Synchronization
     var tables: [(number: TableNumber, database: UInt64)] = []
     /// The last key that was visited; empty at the beginning of a database.
     var after: [UInt8] = []
+    /// The log at that key, while its entries are being copied.
+    var stream: StreamExport?
     /// Whether the first free buffer can go to the worker: it is full, or holds the last records of
     /// its database.
     var isFilled = false
@@ -101,12 +103,16 @@ extension Store {
     private mutating func fill(_ rows: DumpRows) {
         guard let (table, database) = dump.tables.last else { return }
         rows.database = database
+        if dump.stream != nil { return continueStream(in: table, rows) }
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var page = unsafe dump.after.withUnsafeBytes {
             unsafe keyspace.list(table, prefix: none, after: $0, steps: DumpWalk.stepRecords)
         }
         while !rows.isFull, let record = keyspace.next(&page, at: wallMs) {
-            rows.add(record)
+            add(record, to: rows)
+            guard let key = dump.stream?.key else { continue }
+            dump.after = key
+            return continueStream(in: table, rows)
         }
         if page.isAtEnd {
             dump.after = []
@@ -116,6 +122,36 @@ extension Store {
             dump.after = unsafe Array(last.key)
             dump.isFilled = rows.isFull
         }
+    }
+
+    private mutating func add(_ record: Record, to rows: DumpRows) {
+        guard record.kind == .log else { return rows.add(record) }
+        dump.stream = unsafe StreamExport(record, in: &keyspace) {
+            unsafe rows.add($0, $1, $2, of: record.key, expiresAt: 0)
+            return true
+        }
+    }
+
+    /// Copies entries of the current log until the rows are full. If the log was replaced meanwhile,
+    /// the dump gets the new value.
+    private mutating func continueStream(in table: TableNumber, _ rows: DumpRows) {
+        guard var stream = dump.stream.take() else { return }
+        let name = stream.key
+        unsafe name.withUnsafeBytes { key in
+            let record = unsafe keyspace.get(Key(table, key, keyspace.hashing), at: wallMs)
+            var last: StreamExport.Part? = .dropped
+            if let record, record.kind == .log, record.created == stream.created {
+                last = unsafe stream.copy(Log(record), in: &keyspace) {
+                    unsafe rows.add($0, $1, $2, of: key, expiresAt: 0)
+                    return !rows.isFull
+                }
+            }
+            guard let last else { return dump.stream = stream }
+            unsafe rows.add(
+                last, [], .init(start: nil, count: 0), of: key, expiresAt: record?.expiresAt ?? 0)
+            if last == .dropped, let record { add(record, to: rows) }
+        }
+        dump.isFilled = rows.isFull
     }
 
     private mutating func readDumpRows() {

@@ -59,6 +59,20 @@ public import Wire
         return unsafe UnsafeRawBufferPointer(rebasing: room[..<at])
     }
 
+    static func encoded(_ parts: [[UInt8]]) -> [UInt8] {
+        let joined = Array(parts.joined())
+        let most = bytesMax(count: parts.count, bytes: joined.count)
+        return unsafe [UInt8](unsafeUninitializedCapacity: most) { room, filled in
+            unsafe joined.withUnsafeBytes { all in
+                var end = 0
+                filled = unsafe write(count: parts.count, to: .init(room)) { place in
+                    end += parts[place].count
+                    return unsafe .init(rebasing: all[(end - parts[place].count)..<end])
+                }.count
+            }
+        }
+    }
+
     @inlinable
     static func write(_ number: Int, to room: UnsafeMutableRawBufferPointer, at start: Int) -> Int {
         var (rest, at) = (number, start)

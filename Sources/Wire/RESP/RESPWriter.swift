@@ -328,7 +328,7 @@ public struct RESPWriter: ~Copyable {
     }
 
     /// Moves the last few bytes, from offset `before` on, to offset `start`.
-    private mutating func moveTail(from before: Int, to start: Int) {
+    public mutating func moveTail(from before: Int, to start: Int) {
         let size = count - before
         guard before > start, size <= 128 else { return }
         for place in inserts.indices where inserts[place].at > start { inserts[place].at += size }

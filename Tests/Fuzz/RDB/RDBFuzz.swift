@@ -39,8 +39,22 @@ private func held(_ entry: RDBEntry) -> Int {
     case .string(let bytes): bytes.count
     case .list(let parts), .set(let parts), .hash(let parts, _):
         parts.reduce(0) { $0 + $1.count + 8 }
+    case .stream(let stream): stream.count
     case .sortedSet(let members): members.reduce(0) { $0 + $1.member.count + 16 }
     }
+}
+
+/// The form that is written does not say when a consumer was last active.
+private func asWritten(_ entry: RDBEntry) -> RDBEntry {
+    guard case .stream(var stream) = entry.value else { return entry }
+    for group in stream.groups.indices {
+        for (place, consumer) in stream.groups[group].consumers.enumerated() {
+            stream.groups[group].consumers[place].activeMs = consumer.seenMs
+        }
+    }
+    var written = entry
+    written.value = .stream(stream)
+    return written
 }
 
 private func read(_ bytes: [UInt8], window: Int) -> Reading {
@@ -57,7 +71,7 @@ private func read(_ bytes: [UInt8], window: Int) -> Reading {
         }
         if step == .needMore { step = reader.finish() }
         switch step {
-        case .entry(let entry): reading.entries.append(entry)
+        case .entry(let entry): reading.entries.append(asWritten(entry))
         case .damage(let damage):
             if damage.offset > UInt64(bytes.count) { fatalError("damage beyond the file") }
             reading.end = "\(damage)"

@@ -18,6 +18,7 @@ extension Shard {
         _ head: Message.Command, _ words: RESPWords, _ wait: (kind: ValueKind, ms: UInt64),
         from shard: Int
     ) {
+        let retried = scratch.retriedWords.take()
         let table = head.context.table
         let keys = waitedKeys(head.facts, words).map {
             unsafe WaitingClients.WaitingKey(table: table, name: Array(words[$0]))
@@ -28,12 +29,17 @@ extension Shard {
             }
         }
         var command = CommandQueue()
-        command.append(head.facts, head.context, words)
+        if let retried {
+            retried.withWords { _ = command.append(head.facts, head.context, $0) }
+        } else {
+            command.append(head.facts, head.context, words)
+        }
         countWaiting(1)
         block(
             WaitingClients.Client(
                 asker: shard, ticket: head.ticket, keys: keys, kind: wait.kind,
-                untilMs: wait.ms == 0 ? 0 : turn.nowMs + wait.ms, command: command, held: held))
+                untilMs: wait.ms == 0 ? 0 : turn.nowMs + wait.ms, command: command, held: held,
+                group: waitedGroup(head.facts, words)))
         // The client may have left while its command waited for a lock.
         askWhetherAbandoned(head.ticket, of: shard)
     }
@@ -58,8 +64,13 @@ extension Shard {
     private func waitedKind(_ command: RESPCommand) -> ValueKind {
         switch command {
         case .bzpopmin, .bzpopmax, .bzmpop: .sortedSet
+        case .xread, .xreadgroup: .log
         default: .list
         }
+    }
+
+    private func waitedGroup(_ facts: CommandFacts, _ words: RESPWords) -> [UInt8]? {
+        facts.command == .xreadgroup ? unsafe Array(words[StreamReadPlaces(words).group]) : nil
     }
 
     private func countWaiting(_ more: Int) {
@@ -71,11 +82,13 @@ extension Shard {
     /// Notes a change that may unblock a waiting client.
     mutating func noteForWaiting(_ changed: ChangedKey) {
         store.hasBlockedClients = unsafe !resp.pointee.waiting.isEmpty
+        if !store.hasBlockedClients { store.hasBlockedConsumers = false }
         unsafe resp.pointee.waiting.note(.init(table: changed.table, name: changed.key))
     }
 
     private mutating func block(_ client: WaitingClients.Client) {
         store.hasBlockedClients = true
+        if client.group != nil { store.hasBlockedConsumers = true }
         unsafe resp.pointee.waiting.add(client)
     }
 
@@ -98,7 +111,7 @@ extension Shard {
             let hash = unsafe key.name.withUnsafeBytes {
                 unsafe store.keyspace.hashing.hash(key.table, $0)
             }
-            if !(hasLocks && mustWait(hash)), case .here = claimHome() {
+            if !(hasLocks && mustWait(hash)), mayServe(key) {
                 serve(key)
             } else {
                 locked.append(key)
@@ -108,7 +121,16 @@ extension Shard {
         unsafe resp.pointee.isServingWaiting = false
     }
 
+    /// In a cluster, only the home hands out elements. Any node serves readers.
+    private mutating func mayServe(_ key: WaitingClients.WaitingKey) -> Bool {
+        if !store.isInCluster || store.isStrong(key.table) { return true }
+        if unsafe resp.pointee.waiting.hasOnlyReaders(key) { return true }
+        if case .here = claimHome() { return true }
+        return false
+    }
+
     private mutating func serve(_ key: WaitingClients.WaitingKey) {
+        serveStreamReaders(key)
         // A client that blocked before its table became strong would pop without agreement.
         if store.isStrong(key.table) { return }
         // Elements stay reserved for clients that were already woken, until those decline them.
@@ -119,7 +141,7 @@ extension Shard {
                 unsafe store.keyspace.get(
                     Key(key.table, name, store.keyspace.hashing), at: turn.wallMs)
             }
-            guard let found else { return }
+            guard let found, found.kind != .log else { return }
             guard found.kind == client.kind else { continue }
             let count =
                 found.kind == .list
@@ -136,6 +158,34 @@ extension Shard {
             if client.isCalled { continue }
             unsafe resp.pointee.waiting.call(number)
             sendWaitNotice(.call, client.ticket, [], to: client.asker)
+        }
+    }
+
+    /// Every XREAD gets a stream's new entries. The consumers of a group take turns until one finds
+    /// none. They also run if the stream is gone, and then fail.
+    private mutating func serveStreamReaders(_ key: WaitingClients.WaitingKey) {
+        let isStream = unsafe key.name.withUnsafeBytes { name in
+            let key = unsafe Key(key.table, name, store.keyspace.hashing)
+            return store.keyspace.get(key, at: turn.wallMs)?.kind == .log
+        }
+        if !isStream, !store.hasBlockedConsumers { return }
+        let isStrong = store.isStrong(key.table)
+        var doneGroups = Set<[UInt8]>()
+        for number in unsafe resp.pointee.waiting.line(key) {
+            guard let client = unsafe resp.pointee.waiting[number], client.kind == .log,
+                client.group.map({ !isStrong && !doneGroups.contains($0) }) ?? isStream
+            else { continue }
+            if let command = client.command {
+                if runBlocked(command, for: client) {
+                    unsafe resp.pointee.waiting.remove(number)
+                    countWaiting(-1)
+                    continue
+                }
+            } else if !client.isCalled {
+                unsafe resp.pointee.waiting.call(number)
+                sendWaitNotice(.call, client.ticket, [], to: client.asker)
+            }
+            if let group = client.group { doneGroups.insert(group) }
         }
     }
 
@@ -156,7 +206,7 @@ extension Shard {
             unsafe execute(entry.facts, words, entry.context, into: &resp.pointee.out)
         }
         let isServed = scratch.waits == nil
-        scratch.waits = nil
+        (scratch.waits, scratch.retriedWords) = (nil, nil)
         if isServed {
             let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
             unsafe postReply(
@@ -191,7 +241,8 @@ extension Shard {
     }
 
     /// Handles a message from `sendWaitNotice` or from the last parts of a blocking transaction.
-    /// Its words are the asking shard, the ticket of the reply, and the keys.
+    /// Its words are a consumer's group or any name, the asking shard, the ticket of the reply, and
+    /// the keys.
     mutating func executeWaiting(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
@@ -207,7 +258,8 @@ extension Shard {
             block(
                 WaitingClients.Client(
                     asker: Int(asker), ticket: ticket, keys: keys, kind: waitedKind(facts.command),
-                    untilMs: 0, command: nil))
+                    untilMs: 0, command: nil,
+                    group: facts.command == .xreadgroup ? unsafe Array(words[0]) : nil))
             out.ok()
         case .leave:
             endWaiting(
@@ -250,8 +302,7 @@ extension Shard {
             return unsafe answered(transaction, number, nothing)
         }
         if unsafe transaction.pointee.waitsUntilMs == nil {
-            let timeout = unsafe words[facts.countAt > 0 ? 1 : words.count - 1]
-            let ms = unsafe UInt64(((RESPNumber.double(timeout) ?? 0) * 1000).rounded(.up))
+            let ms = timeoutMs(facts, words)
             unsafe transaction.pointee.waitsUntilMs = ms == 0 ? 0 : turn.nowMs + ms
         }
         let untilMs = unsafe transaction.pointee.waitsUntilMs ?? 0
@@ -278,12 +329,22 @@ extension Shard {
         var asked = context
         asked.step = .wait
         let ticket = unsafe transaction.pointee.ticket
-        let head = [Array("wait".utf8), Array("\(self.number)".utf8), Array("\(ticket)".utf8)]
+        let name = waitedGroup(facts, words) ?? Array("wait".utf8)
+        let head = [name, Array("\(self.number)".utf8), Array("\(ticket)".utf8)]
         for part in parts.indices {
             let names = parts[part].words.map { unsafe Array(words[$0]) }
             unsafe sendPart(transaction, part, facts, asked, head + names)
         }
         return false
+    }
+
+    /// The timeout of a command whose words were checked.
+    private func timeoutMs(_ facts: CommandFacts, _ words: RESPWords) -> UInt64 {
+        if facts.readsStreams {
+            return unsafe UInt64(RESPNumber.integer(words[StreamReadPlaces(words).timeout]) ?? 0)
+        }
+        let timeout = unsafe words[facts.countAt > 0 ? 1 : words.count - 1]
+        return unsafe UInt64(((RESPNumber.double(timeout) ?? 0) * 1000).rounded(.up))
     }
 
     /// Saves the command of a transaction whose client keeps waiting, for the retry.
@@ -349,7 +410,7 @@ extension Shard {
 
     private mutating func tryAgain(_ ticket: UInt64) {
         guard let parked = unsafe resp.pointee.parked[ticket] else { return }
-        switch claimHome() {
+        switch parked.queue.writes ? claimHome() : .here {
         case .here: break
         case .waits: return atHome { shard, _ in shard.tryAgain(ticket) }
         case .refused: return peers.leaseWaiters.woken.append(ticket)

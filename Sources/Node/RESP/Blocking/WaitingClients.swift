@@ -31,8 +31,12 @@ struct WaitingClients {
         let command: CommandQueue?
         /// The client memory for `command` and `keys`.
         var held: HeldBytes? = nil
+        /// XREADGROUP: the consumer group.
+        var group: [UInt8]? = nil
         /// The client's shard has been woken and has not answered yet.
         var isCalled = false
+
+        var onlyReads: Bool { kind == .log && group == nil }
     }
 
     /// The memory for a key besides its name: its queue, and the arrays and table slots around it.
@@ -155,6 +159,11 @@ struct WaitingClients {
     mutating func nextChanged() -> WaitingKey? { changed.isEmpty ? nil : changed.removeFirst() }
 
     func line(_ key: WaitingKey) -> [UInt64] { lines[key] ?? [] }
+
+    /// Whether all clients of a key only read, as XREAD does.
+    func hasOnlyReaders(_ key: WaitingKey) -> Bool {
+        line(key).allSatisfy { clients[$0]?.onlyReads != false }
+    }
 
     // MARK: Time
 

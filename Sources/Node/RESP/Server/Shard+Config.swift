@@ -130,6 +130,9 @@ extension Shard {
             } else {
                 redisAdmin.tune(name, to: value)
             }
+            if name == "stream-node-max-entries", let step = Int(value) {
+                unsafe store.shared.pointee.streamTrimStep.store(step, ordering: .relaxed)
+            }
         }
         out.ok()
     }

@@ -2,7 +2,8 @@
 public enum CommandTable {
     public static let rows: [CommandRow] =
         strings + bits + hyperLogLogs + keys + sorting + lists + moreLists + hashes + sets
-        + sortedSets + places + channels + transactions + scripting + connection + server
+        + sortedSets + streams + consumerGroups + places + channels + transactions + scripting
+        + connection + server
         + watching
 
     /// The row of a command by its name, in whatever case.
@@ -38,7 +39,9 @@ extension CommandRow {
         case .set, .setex, .psetex, .mset, .msetnx, .del, .blpop, .brpop, .eval, .evalsha, .evalRO,
             .evalshaRO, .fcall, .fcallRO:
             false
-        case .keys, .object, .pubsub, .renamenx, .move, .lpop, .rpop, .bitfieldRO, .pfadd: true
+        case .keys, .object, .pubsub, .renamenx, .move, .lpop, .rpop, .bitfieldRO, .pfadd, .xdel,
+            .xack, .xclaim, .xautoclaim:
+            true
         default:
             flags.contains(.walks) || !flags.contains(.fast) && keys != CommandKeys.none
         }
@@ -53,7 +56,7 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
     public let firstKey: Int8
     public let lastKey: Int8
     public let keyStep: Int8
-    /// The index of the key count argument. 0: there is none. -1: a key may follow STORE.
+    /// The index of the key count argument. 0: there is none. See `CommandKeys` for negative ones.
     public let countAt: Int8
     /// The index of the command's row in the table.
     public let number: UInt16
@@ -101,7 +104,7 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
                 place: firstKey == 0 ? 1 : Int(firstKey),
                 last: firstKey == 0 ? 0 : min(last, words.count - 1), step: max(1, Int(keyStep)))
         }
-        if countAt < 0 { return KeyPlaces(before: stored(words), place: 1, last: 1, step: 1) }
+        if countAt < 0 { return movableKeys(words) }
         let at = Int(countAt)
         let count = at < words.count ? unsafe RESPNumber.integer(words[at]) ?? 0 : 0
         let last = at + Int(max(0, min(count, Int64(words.count - 1 - at))))
@@ -110,6 +113,18 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
 }
 
 extension CommandFacts {
+    @inline(never)
+    private func movableKeys(_ words: RESPWords) -> KeyPlaces {
+        switch Int(countAt) {
+        case CommandKeys.afterStreams.countAt:
+            let keys = StreamReadPlaces(words).keys
+            return KeyPlaces(place: keys.lowerBound, last: keys.upperBound - 1, step: 1)
+        case CommandKeys.secondIfAny.countAt:
+            return KeyPlaces(place: 2, last: min(2, words.count - 1), step: 1)
+        default: return KeyPlaces(before: stored(words), place: 1, last: 1, step: 1)
+        }
+    }
+
     /// The index of the key in the last `STORE key` or `STOREDIST key`; 0 if there is none.
     private func stored(_ words: RESPWords) -> Int {
         var place = 2
@@ -131,7 +146,7 @@ extension CommandFacts {
 
 extension UnsafeRawBufferPointer {
     /// Whether these are the letters of a word, in upper or lower case. `word` is in lower case.
-    fileprivate func isWord(_ word: StaticString) -> Bool {
+    func isWord(_ word: StaticString) -> Bool {
         guard count == word.utf8CodeUnitCount else { return false }
         for place in 0..<count {
             let byte = unsafe self[place]

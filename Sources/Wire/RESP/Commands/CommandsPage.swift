@@ -38,6 +38,7 @@ public enum CommandsPage {
         case .hash: "Hashes"
         case .set: "Sets"
         case .sortedSet: "Sorted sets"
+        case .stream: "Streams"
         case .geo: "Geo commands"
         case .bitmap: "Bits"
         case .hyperloglog: "Counts of different elements"

@@ -32,6 +32,9 @@ public enum RESPCommand: String, CaseIterable, Sendable, BitwiseCopyable {
     case geoadd, geodist, geohash, geopos, geosearch, geosearchstore, georadius, georadiusbymember
     case georadiusRO = "georadius_ro"
     case georadiusbymemberRO = "georadiusbymember_ro"
+    // Streams.
+    case xadd, xlen, xrange, xrevrange, xread, xtrim, xdel, xsetid, xinfo
+    case xgroup, xreadgroup, xack, xpending, xclaim, xautoclaim
     // Channels.
     case subscribe, unsubscribe, psubscribe, punsubscribe, publish, pubsub
     case ssubscribe, sunsubscribe, spublish
@@ -132,10 +135,14 @@ public struct CommandKeys: Equatable, Sendable, BitwiseCopyable {
     public var first: Int
     public var last: Int
     public var step: Int
-    /// The argument that says how many keys follow it; 0 is none. -1: one more key may follow the
-    /// word STORE.
+    /// The argument that says how many keys follow it; 0 is none. A negative number stands for one
+    /// of the three rules below.
     public var countAt = 0
 
+    /// The first half of the arguments after the word STREAMS.
+    public static let afterStreams = CommandKeys(first: 0, last: 0, step: 0, countAt: -2)
+    /// The argument after a subcommand's name, if there is one.
+    public static let secondIfAny = CommandKeys(first: 0, last: 0, step: 0, countAt: -3)
     /// The first argument, and the key after an optional STORE or STOREDIST.
     public static let oneAndStored = CommandKeys(first: 1, last: 1, step: 1, countAt: -1)
     /// All but the first argument.
@@ -189,7 +196,7 @@ public enum Slices: UInt32, Sendable {
 public enum CommandGroup: String, CaseIterable, Sendable {
     case string, generic, list, hash, set
     case sortedSet = "sorted-set"
-    case geo, bitmap, hyperloglog
+    case stream, geo, bitmap, hyperloglog
     case pubsub, transactions, scripting, connection, server, cluster
 }
 
@@ -270,7 +277,7 @@ public struct CommandRow: Sendable {
         if flags.contains(.readonly) { names.append("@read") }
         if flags.contains(.write) { names.append("@write") }
         switch group {
-        case .string, .list, .hash, .set: names.append("@" + group.rawValue)
+        case .string, .list, .hash, .set, .stream: names.append("@" + group.rawValue)
         case .sortedSet: names.append("@sortedset")
         case .geo, .bitmap, .hyperloglog: names.append("@" + group.rawValue)
         default: break

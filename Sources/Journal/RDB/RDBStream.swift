@@ -1,0 +1,243 @@
+public import Keyspace
+
+/// A stream in the form of an RDB file. Its entries stay packed in nodes.
+///
+/// A node is a listpack, filed under a base id:
+/// ```
+/// head    live entries · deleted entries · N · N names of fields · 0
+/// entry   flags · id less the base, as two numbers · values or pairs · how many elements it had
+/// ```
+/// An entry has one value for each name of the head, or a count and that many names with values.
+public struct RDBStream: Equatable, Sendable {
+    public struct Group: Equatable, Sendable {
+        public var name: [UInt8]
+        public var lastID: LogID
+        /// nil: unknown.
+        public var entriesRead: Int64?
+        public var consumers: [Consumer] = []
+
+        public init(name: [UInt8], lastID: LogID, entriesRead: Int64?) {
+            (self.name, self.lastID, self.entriesRead) = (name, lastID, entriesRead)
+        }
+    }
+
+    public struct Consumer: Equatable, Sendable {
+        public var name: [UInt8]
+        public var seenMs: Int64
+        public var activeMs: Int64
+        public var pending: [Pending] = []
+
+        public init(name: [UInt8], seenMs: Int64, activeMs: Int64) {
+            (self.name, self.seenMs, self.activeMs) = (name, seenMs, activeMs)
+        }
+    }
+
+    public struct Pending: Equatable, Sendable {
+        public var id: LogID
+        public var deliveredMs: Int64
+        public var deliveries: Int64
+
+        public init(id: LogID, deliveredMs: Int64, deliveries: Int64) {
+            (self.id, self.deliveredMs, self.deliveries) = (id, deliveredMs, deliveries)
+        }
+    }
+
+    struct Node: Equatable, Sendable {
+        var base: LogID
+        var listpack: [UInt8]
+    }
+
+    public var lastID = LogID.zero
+    public var deletedIDMax = LogID.zero
+    public var entriesAdded: Int64 = 0
+    public var groups: [Group] = []
+    public private(set) var count = 0
+    private(set) var firstID = LogID.zero
+    private(set) var nodes: [Node] = []
+    /// The entries that are in no node yet.
+    private var open: [Entry] = []
+    private var openBytes = 0
+
+    private struct Entry: Equatable, Sendable {
+        var id: LogID
+        var parts: [[UInt8]]
+    }
+
+    private static let isDeleted: Int64 = 1
+    private static let hasHeadNames: Int64 = 2
+    /// Redis' defaults for the size of a node.
+    private static let nodeEntriesMax = 100
+    private static let nodeBytesMax = 4096
+
+    public init() {}
+
+    // MARK: Packing
+
+    /// Adds an entry after all others. Names and values alternate in `parts`.
+    public mutating func add(_ id: LogID, _ parts: [[UInt8]]) {
+        if count == 0 { firstID = id }
+        count += 1
+        open.append(Entry(id: id, parts: parts))
+        openBytes += parts.reduce(0) { $0 + $1.count }
+        if open.count == Self.nodeEntriesMax || openBytes >= Self.nodeBytesMax { closeNode() }
+    }
+
+    mutating func closeNode() {
+        guard let first = open.first else { return }
+        func every(_ start: Int, of entry: Entry) -> [[UInt8]] {
+            stride(from: start, to: entry.parts.count, by: 2).map { entry.parts[$0] }
+        }
+        let names = every(0, of: first)
+        var pack = RDBListpack()
+        for number in [open.count, 0, names.count] { pack.add(Int64(number)) }
+        for name in names { pack.add(name) }
+        pack.add(0)
+        for entry in open {
+            let before = pack.count
+            let isAlike = every(0, of: entry) == names
+            pack.add(isAlike ? Self.hasHeadNames : 0)
+            pack.add(Int64(bitPattern: entry.id.ms &- first.id.ms))
+            pack.add(Int64(bitPattern: entry.id.sequence &- first.id.sequence))
+            if !isAlike { pack.add(Int64(entry.parts.count / 2)) }
+            for part in isAlike ? every(1, of: entry) : entry.parts { pack.add(part) }
+            pack.add(Int64(pack.count - before))
+        }
+        nodes.append(Node(base: first.id, listpack: pack.end()))
+        (open, openBytes) = ([], 0)
+    }
+
+    // MARK: Unpacking
+
+    /// Passes each entry to `take`, until that returns false. False: it did, or a node is damaged.
+    @discardableResult
+    public func each(_ take: (LogID, _ parts: [[UInt8]]) -> Bool) -> Bool {
+        nodes.allSatisfy { Self.each(of: $0, take) } && open.allSatisfy { take($0.id, $0.parts) }
+    }
+
+    private static func each(of node: Node, _ take: (LogID, [[UInt8]]) -> Bool) -> Bool {
+        var all: [[UInt8]] = []
+        let verdict = RDBPacked.listpack(node.listpack) {
+            all.append($0)
+            return true
+        }
+        var rest = all[...]
+        func number() -> Int64? { rest.popFirst().flatMap { RDBWriter.number($0, digitsMax: 19) } }
+        func texts(_ count: Int64?, times: Int = 1) -> [[UInt8]]? {
+            guard let count, count > 0, count <= rest.count / times else { return nil }
+            defer { rest.removeFirst(Int(count) * times) }
+            return Array(rest.prefix(Int(count) * times))
+        }
+        guard verdict == .whole, number() != nil, number() != nil, let names = texts(number()),
+            number() == 0
+        else { return false }
+        while !rest.isEmpty {
+            guard let flags = number(), let ms = number(), let sequence = number() else {
+                return false
+            }
+            let parts =
+                flags & hasHeadNames == 0
+                ? texts(number(), times: 2)
+                : texts(Int64(names.count)).map { zip(names, $0).flatMap { [$0, $1] } }
+            guard let parts, number() != nil else { return false }
+            let id = LogID(
+                node.base.ms &+ UInt64(bitPattern: ms),
+                node.base.sequence &+ UInt64(bitPattern: sequence))
+            guard flags & isDeleted != 0 || take(id, parts) else { return false }
+        }
+        return true
+    }
+}
+
+/// The parts of a stream as the reader met them: numbers and strings, each in their order.
+struct RDBStreamParts {
+    var numbers: ArraySlice<UInt64> = []
+    var strings: ArraySlice<[UInt8]> = []
+
+    /// The grammar guarantees that each part is there.
+    mutating func number() -> UInt64 { numbers.removeFirst() }
+    mutating func string() -> [UInt8] { strings.removeFirst() }
+    mutating func id() -> LogID { LogID(number(), number()) }
+
+    mutating func timeMs() -> Int64 { string().reversed().reduce(0) { $0 << 8 | Int64($1) } }
+
+    mutating func packedID() -> LogID? {
+        let bytes = string()
+        return bytes.count == LogID.packedCount ? LogID(packed: bytes[...]) : nil
+    }
+}
+
+extension RDBStream {
+    enum Refusal: Error { case damaged, tooLong }
+
+    /// Builds a stream from its parts, and checks that they agree.
+    init(_ parts: consuming RDBStreamParts, version: Int, _ limits: RDBLimits) throws(Refusal) {
+        self.init()
+        for _ in 0..<parts.number() {
+            guard let base = parts.packedID() else { throw .damaged }
+            nodes.append(Node(base: base, listpack: parts.string()))
+        }
+        let said = parts.number()
+        lastID = parts.id()
+        let last = try countEntries(limits)
+        guard said == count, last <= lastID else { throw .damaged }
+        entriesAdded = Int64(count)
+        if version >= 2 {
+            _ = parts.id()
+            deletedIDMax = parts.id()
+            entriesAdded = max(entriesAdded, Int64(clamping: parts.number()))
+        }
+        for _ in 0..<parts.number() { groups.append(try group(&parts, version: version)) }
+        guard Set(groups.map(\.name)).count == groups.count else { throw .damaged }
+        let names = groups.map(\.name) + groups.flatMap { $0.consumers.map(\.name) }
+        guard names.allSatisfy({ $0.count <= ConsumerGroup.nameBytesMax }) else { throw .tooLong }
+    }
+
+    /// Returns the id of the last entry.
+    private mutating func countEntries(_ limits: RDBLimits) throws(Refusal) -> LogID {
+        var (first, last, found) = (LogID.zero, LogID.zero, 0)
+        var room = limits.streamBytesMax
+        let isWhole = each { id, parts in
+            guard id > last else { return false }
+            if found == 0 { first = id }
+            (last, found) = (id, found + 1)
+            let bytes = parts.reduce(0) { $0 + $1.count + RDBLimits.elementCostBytes }
+            room = bytes > limits.valueBytesMax ? -1 : room - bytes
+            return room >= 0
+        }
+        guard isWhole else { throw room < 0 ? .tooLong : .damaged }
+        (firstID, count) = (first, found)
+        return last
+    }
+
+    private func group(_ parts: inout RDBStreamParts, version: Int) throws(Refusal) -> Group {
+        var group = Group(name: parts.string(), lastID: parts.id(), entriesRead: nil)
+        if version >= 2 {
+            group.entriesRead = Int64(exactly: parts.number())
+        } else {
+            let counts = StreamCounts(
+                length: Int64(count), added: entriesAdded, firstID: firstID, lastID: lastID,
+                deletedIDMax: deletedIDMax)
+            group.entriesRead = counts.added(upTo: group.lastID)
+        }
+        var unowned: [LogID: Pending] = [:]
+        for _ in 0..<parts.number() {
+            guard let id = parts.packedID() else { throw .damaged }
+            unowned[id] = Pending(
+                id: id, deliveredMs: parts.timeMs(), deliveries: Int64(clamping: parts.number()))
+        }
+        for _ in 0..<parts.number() {
+            let (name, seenMs) = (parts.string(), parts.timeMs())
+            var consumer = Consumer(
+                name: name, seenMs: seenMs, activeMs: version >= 3 ? parts.timeMs() : seenMs)
+            for _ in 0..<parts.number() {
+                guard let id = parts.packedID(), let pending = unowned.removeValue(forKey: id)
+                else { throw .damaged }
+                consumer.pending.append(pending)
+            }
+            group.consumers.append(consumer)
+        }
+        guard unowned.isEmpty, Set(group.consumers.map(\.name)).count == group.consumers.count
+        else { throw .damaged }
+        return group
+    }
+}

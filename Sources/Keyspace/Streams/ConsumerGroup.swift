@@ -1,0 +1,212 @@
+/// A view of a stream's consumer group. Valid as long as its record.
+///
+/// The record is a sorted set whose scores are all 0, so its members are in the order of their
+/// bytes. One edit of it changes all parts of the group together.
+///
+/// ```
+/// 0 · last id · entries read                      the group's position
+/// 1 · name · seen · active                        a consumer
+/// 2 · id · delivered · deliveries · consumer      a pending entry
+/// 3 · name · id                                   the same entry, under its consumer
+/// ```
+/// Numbers have 8 bytes, the highest first. A `name` has `0 1` for a zero byte, and ends with `0 0`.
+public struct ConsumerGroup {
+    public struct Position: Equatable, Sendable {
+        /// The group reads on after this id.
+        public var lastID: LogID
+        /// nil: unknown.
+        public var entriesRead: Int64?
+
+        public init(lastID: LogID, entriesRead: Int64?) {
+            (self.lastID, self.entriesRead) = (lastID, entriesRead)
+        }
+
+        var member: [UInt8] { [Part.position] + lastID.packed + (entriesRead ?? -1).packed }
+    }
+
+    public struct Consumer: Equatable, Sendable {
+        public let name: [UInt8]
+        /// When it last asked for entries, and when it last got some (-1: never).
+        public var seenMs: Int64
+        public var activeMs: Int64
+
+        public init(name: [UInt8], seenMs: Int64, activeMs: Int64 = -1) {
+            (self.name, self.seenMs, self.activeMs) = (name, seenMs, activeMs)
+        }
+
+        var member: [UInt8] { Part.named(Part.consumer, name) + seenMs.packed + activeMs.packed }
+    }
+
+    /// An entry that was delivered and is not acknowledged yet.
+    public struct Pending: Equatable, Sendable {
+        public let id: LogID
+        public var consumer: [UInt8]
+        public var deliveredMs: Int64
+        public var deliveries: Int64
+
+        public init(id: LogID, consumer: [UInt8], deliveredMs: Int64, deliveries: Int64 = 1) {
+            (self.id, self.consumer) = (id, consumer)
+            (self.deliveredMs, self.deliveries) = (deliveredMs, deliveries)
+        }
+
+        var member: [UInt8] {
+            let numbers = deliveredMs.packed + deliveries.packed
+            return [Part.pending] + id.packed + numbers + consumer
+        }
+        var ownedMember: [UInt8] { Part.named(Part.owned, consumer) + id.packed }
+    }
+
+    private enum Part {
+        static let position: UInt8 = 0
+        static let consumer: UInt8 = 1
+        static let pending: UInt8 = 2
+        static let owned: UInt8 = 3
+
+        static func named(_ part: UInt8, _ name: [UInt8]) -> [UInt8] {
+            var bytes = [part]
+            bytes.reserveCapacity(name.count + 20)
+            for byte in name {
+                bytes.append(byte)
+                if byte == 0 { bytes.append(1) }
+            }
+            return bytes + [0, 0]
+        }
+    }
+
+    /// The longest name of a group or of a consumer. Each pending entry holds the latter twice.
+    public static var nameBytesMax: Int { 512 }
+    /// The log's side record that lists its groups, as a sorted set of their names.
+    public static var directoryName: [UInt8] { [UInt8(ascii: "G")] }
+    /// The name of a group's side record.
+    public static func sideName(_ group: [UInt8]) -> [UInt8] { [UInt8(ascii: "g")] + group }
+
+    private let members: Members
+
+    public init(_ members: Members) { self.members = members }
+
+    public var memberCount: Int { members.count }
+
+    public var position: Position {
+        let member = unsafe Array(members.member(at: 0).name)
+        let read = Int64(packed: member.suffix(8))
+        return Position(lastID: LogID(packed: member[1...]), entriesRead: read < 0 ? nil : read)
+    }
+
+    // MARK: Consumers
+
+    public var consumerCount: Int { rank([Part.pending]) - 1 }
+
+    public func consumer(_ name: [UInt8]) -> Consumer? {
+        first(withPrefix: Part.named(Part.consumer, name)).map(Self.consumer)
+    }
+
+    /// In the order of their names.
+    public var consumers: [Consumer] {
+        var all: [Consumer] = []
+        members.each(1..<rank([Part.pending])) { unsafe all.append(Self.consumer(Array($0.name))) }
+        return all
+    }
+
+    private static func consumer(_ member: [UInt8]) -> Consumer {
+        var name: [UInt8] = []
+        var at = 1
+        while member[at] != 0 || member[at + 1] != 0 {
+            name.append(member[at])
+            at += member[at] == 0 ? 2 : 1
+        }
+        return Consumer(
+            name: name, seenMs: Int64(packed: member.suffix(16)),
+            activeMs: Int64(packed: member.suffix(8)))
+    }
+
+    // MARK: Pending entries
+
+    public func pending(_ id: LogID) -> Pending? {
+        first(withPrefix: [Part.pending] + id.packed).map(Self.pending)
+    }
+
+    /// Where the pending entries between two ids are, of one consumer or of all.
+    public func pendingRanks(
+        of consumer: [UInt8]? = nil, from first: LogID = .zero, through last: LogID = .max
+    ) -> Range<Int> {
+        let prefix = consumer.map { Part.named(Part.owned, $0) } ?? [Part.pending]
+        let start = rank(prefix + first.packed)
+        // In a member, the id is followed by nothing, or by a time that is not negative.
+        return start..<max(start, rank(prefix + last.packed + [0xFF]))
+    }
+
+    /// Passes pending entries to `body` in the order of their ids, until it returns false.
+    public func eachPending(_ ranks: Range<Int>, _ body: (Pending) -> Bool) {
+        var rest = ranks
+        var goesOn = true
+        while goesOn, !rest.isEmpty {
+            members.each(rest.prefix(64)) {
+                guard goesOn else { return }
+                let member = unsafe Array($0.name)
+                let found =
+                    member[0] == Part.pending
+                    ? Self.pending(member) : pending(LogID(packed: member.suffix(16)))
+                if let found { goesOn = body(found) }
+            }
+            rest = rest.dropFirst(64)
+        }
+    }
+
+    private static func pending(_ member: [UInt8]) -> Pending {
+        Pending(
+            id: LogID(packed: member[1...]), consumer: Array(member[33...]),
+            deliveredMs: Int64(packed: member[17...]), deliveries: Int64(packed: member[25...]))
+    }
+
+    // MARK: Searching
+
+    private func rank(_ name: [UInt8]) -> Int {
+        unsafe name.withUnsafeBytes { unsafe members.count(before: $0, orAt: false) }
+    }
+
+    private func first(withPrefix prefix: [UInt8]) -> [UInt8]? {
+        let rank = rank(prefix)
+        guard rank < members.count else { return nil }
+        let member = unsafe Array(members.member(at: rank).name)
+        return member.starts(with: prefix) ? member : nil
+    }
+}
+
+/// Changes to a group's record, or to the directory of groups. nil stands for a part that is new, or
+/// that goes.
+public struct GroupEdits {
+    public private(set) var bytes: [UInt8] = []
+
+    public init() {}
+
+    public mutating func replace(_ old: ConsumerGroup.Position?, with new: ConsumerGroup.Position) {
+        replace(member: old?.member, with: new.member)
+    }
+
+    public mutating func replace(_ old: ConsumerGroup.Consumer?, with new: ConsumerGroup.Consumer?)
+    {
+        replace(member: old?.member, with: new?.member)
+    }
+
+    public mutating func replace(_ old: ConsumerGroup.Pending?, with new: ConsumerGroup.Pending?) {
+        replace(member: old?.member, with: new?.member)
+        replace(member: old?.ownedMember, with: new?.ownedMember)
+    }
+
+    public mutating func replace(member old: [UInt8]?, with new: [UInt8]?) {
+        if old == new { return }
+        if let new { unsafe add(new) { unsafe $0.put($1, 0) } }
+        if let old { unsafe add(old) { unsafe $0.remove($1) } }
+    }
+
+    private mutating func add(
+        _ member: [UInt8], _ edit: (inout MemberEdits, UnsafeRawBufferPointer) -> Void
+    ) {
+        let most = MemberEdits.bytesMax(name: member.count)
+        unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) { room in
+            var edits = unsafe MemberEdits(in: room)
+            unsafe member.withUnsafeBytes { unsafe edit(&edits, $0) }
+            unsafe bytes.append(contentsOf: edits.bytes)
+        }
+    }
+}

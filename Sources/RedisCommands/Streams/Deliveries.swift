@@ -1,0 +1,271 @@
+import Keyspace
+import Storage
+import Wire
+
+/// Entries on their way through a group: delivered, claimed, acknowledged. Each command writes its
+/// reply first, and then changes the group with one write.
+extension Call {
+    private typealias Pending = ConsumerGroup.Pending
+
+    /// A consumer that polls in vain is noted as seen at most this often, because that is a write.
+    private static var seenEveryMs: Int64 { 50 }
+
+    /// Applies the edits, and notes that the consumer was here. Its name follows the group's.
+    private func apply(
+        _ edits: consuming GroupEdits, to group: ConsumerGroup, at place: Int, keyAt key: Int,
+        isActive: Bool
+    ) -> Bool {
+        let old = group.consumer(bytes(at: place + 1))
+        var new = old ?? ConsumerGroup.Consumer(name: bytes(at: place + 1), seenMs: store.wallMs)
+        if !edits.bytes.isEmpty || new.seenMs <= store.wallMs - Self.seenEveryMs {
+            new.seenMs = store.wallMs
+        }
+        if isActive { new.activeMs = store.wallMs }
+        // A full node still lets a known consumer wait.
+        let isOptional = old != nil && edits.bytes.isEmpty && !isActive && !out.isFull
+        edits.replace(old, with: new)
+        if isOptional {
+            _ = silenced().apply(edits, groupAt: place, keyAt: key)
+            return true
+        }
+        guard apply(edits, groupAt: place, keyAt: key) else { return false }
+        if old == nil { note(.xgroupCreateConsumer, keyAt: key) }
+        return true
+    }
+
+    // MARK: XREADGROUP
+
+    /// Writes the consumer's pending entries after an id or, without one, the group's next entries.
+    /// Returns their number. nil: the error has been written.
+    func deliver(
+        _ log: Log, keyAt key: Int, pendingAfter: LogID?, _ read: StreamRead, _ budget: ReadBudget
+    ) -> Int? {
+        guard let (_, group) = group(at: read.group, of: .log(log), keyAt: key) else { return nil }
+        let consumer = bytes(at: read.group + 1)
+        var edits = GroupEdits()
+        let count: Int?
+        if let pendingAfter {
+            let ranks = pendingAfter.next.map { group.pendingRanks(of: consumer, from: $0) }
+            count = deliverAgain(ranks ?? 0..<0, of: group, log, budget, &edits)
+        } else {
+            guard let counts = counts(of: log) else { return nil }
+            var position = group.position
+            // After XGROUP SETID, entries ahead of the group may be pending already.
+            let mayBePending = !group.pendingRanks(from: position.lastID.next ?? .max).isEmpty
+            count = writeEntries(of: log, after: position.lastID, budget) { id in
+                position.entriesRead = counts.entriesRead(position.entriesRead, afterReading: id)
+                position.lastID = id
+                guard read.keepsPending else { return }
+                let new = Pending(id: id, consumer: consumer, deliveredMs: store.wallMs)
+                edits.replace(mayBePending ? group.pending(id) : nil, with: new)
+            }
+            edits.replace(group.position, with: position)
+        }
+        guard let count else { return nil }
+        let isActive = count > 0 && pendingAfter == nil
+        return apply(edits, to: group, at: read.group, keyAt: key, isActive: isActive) ? count : nil
+    }
+
+    private func deliverAgain(
+        _ ranks: Range<Int>, of group: ConsumerGroup, _ log: Log, _ budget: ReadBudget,
+        _ edits: inout GroupEdits
+    ) -> Int? {
+        var (left, count, hasFailed) = (budget, 0, false)
+        group.eachPending(ranks) { old in
+            guard let found = entry(old.id, of: log) else {
+                hasFailed = true
+                return false
+            }
+            if let found {
+                out.entry(found)
+                var new = old
+                (new.deliveredMs, new.deliveries) = (store.wallMs, Self.onceMore(old.deliveries))
+                edits.replace(old, with: new)
+            } else {
+                out.array(2)
+                out.bulk(old.id)
+                out.nullArray()
+            }
+            left.spend(unsafe found?.bytes.count ?? 0)
+            count += 1
+            return left.isLeft
+        }
+        return hasFailed ? nil : count
+    }
+
+    private static func onceMore(_ deliveries: Int64) -> Int64 { min(deliveries, .max - 1) + 1 }
+
+    // MARK: XACK
+
+    func acknowledge() {
+        let found = lookStreamToChange(at: 1)
+        if case .refused = found { return }
+        guard case .log(let log) = found, let group = group(bytes(at: 2), of: log) else {
+            return out.integer(0)
+        }
+        guard let ids = ids(from: 3) else { return }
+        var edits = GroupEdits()
+        let pending = (ids.count == 1 ? ids : Array(Set(ids))).compactMap { group.pending($0) }
+        for one in pending { edits.replace(one, with: nil) }
+        out.integer(pending.count)
+        _ = apply(edits, groupAt: 2, keyAt: 1)
+    }
+
+    // MARK: XCLAIM and XAUTOCLAIM
+
+    private struct Claim {
+        var consumer: [UInt8]
+        var idleMsMin: Int64
+        var deliveredMs: Int64
+        var deliveries: Int64?
+        var isForced = false
+        var isJustID = false
+        var lastID = LogID.zero
+    }
+
+    /// Gives an entry to the claiming consumer and writes it, if it has been idle for long enough.
+    private func take(_ old: Pending?, _ entry: LogEntry, _ claim: Claim) -> Pending? {
+        if let old, idleMs(since: old.deliveredMs) < claim.idleMsMin { return nil }
+        let before = old?.deliveries ?? 1
+        if claim.isJustID { out.bulk(entry.id) } else { out.entry(entry) }
+        return Pending(
+            id: entry.id, consumer: claim.consumer, deliveredMs: claim.deliveredMs,
+            deliveries: claim.deliveries ?? (claim.isJustID ? before : Self.onceMore(before)))
+    }
+
+    func idleMs(since ms: Int64) -> Int64 { max(0, store.wallMs - max(0, ms)) }
+
+    func claimEntries() {
+        guard let (log, group) = group(at: 2, of: lookStreamToChange(at: 1), keyAt: 1),
+            let idleMs = integer(at: 4, or: "ERR Invalid min-idle-time argument for XCLAIM")
+        else { return }
+        var ids: [LogID] = []
+        while 5 + ids.count < words.count, let id = unsafe LogID(words[5 + ids.count]) {
+            ids.append(id)
+        }
+        var claim = Claim(consumer: bytes(at: 3), idleMsMin: idleMs, deliveredMs: store.wallMs)
+        guard readOptions(&claim, from: 5 + ids.count) != nil, isName(at: 3) else { return }
+        var (edits, position, count) = (GroupEdits(), group.position, 0)
+        position.lastID = max(position.lastID, claim.lastID)
+        edits.replace(group.position, with: position)
+        // An id may be named twice.
+        var changed: [LogID: Pending?] = [:]
+        for id in ids where !out.isFull {
+            guard let found = entry(id, of: log) else { return }
+            let old = changed[id] ?? group.pending(id)
+            var new: Pending?
+            if let found {
+                if old != nil || claim.isForced { new = take(old, found, claim) }
+                if new == nil { continue }
+                count += 1
+            }
+            edits.replace(old, with: new)
+            changed[id] = .some(new)
+        }
+        out.insertArrayHead(count, at: replyStart)
+        _ = apply(edits, to: group, at: 2, keyAt: 1, isActive: count > 0)
+    }
+
+    /// nil: the error has been written.
+    private func readOptions(_ claim: inout Claim, from first: Int) -> Void? {
+        var place = first
+        while place < words.count {
+            let hasValue = place + 1 < words.count
+            if isWord(place, "force") || isWord(place, "justid") {
+                if isWord(place, "force") { claim.isForced = true } else { claim.isJustID = true }
+                place += 1
+                continue
+            } else if hasValue, isWord(place, "idle") {
+                let refusal: StaticString = "ERR Invalid IDLE option argument for XCLAIM"
+                guard let ms = integer(at: place + 1, or: refusal) else { return nil }
+                claim.deliveredMs = store.wallMs &- ms
+            } else if hasValue, isWord(place, "time") {
+                let refusal: StaticString = "ERR Invalid TIME option argument for XCLAIM"
+                guard let ms = integer(at: place + 1, or: refusal) else { return nil }
+                claim.deliveredMs = ms
+            } else if hasValue, isWord(place, "retrycount") {
+                let refusal: StaticString = "ERR Invalid RETRYCOUNT option argument for XCLAIM"
+                guard let count = integer(at: place + 1, or: refusal) else { return nil }
+                claim.deliveries = count < 0 ? nil : count
+            } else if hasValue, isWord(place, "lastid") {
+                guard let id = id(at: place + 1) else { return nil }
+                claim.lastID = id
+            } else {
+                out.begin(error: "ERR Unrecognized XCLAIM option '")
+                addName(at: place)
+                return failed(endingWith: "'")
+            }
+            place += 2
+        }
+        if !(0...store.wallMs).contains(claim.deliveredMs) { claim.deliveredMs = store.wallMs }
+        return ()
+    }
+
+    private func failed(endingWith text: StaticString) -> Void? {
+        out.add(text)
+        out.endLine()
+        return nil
+    }
+
+    /// XAUTOCLAIM looks at this many pending entries for each that it may claim.
+    private static var attemptsPerClaim: Int { 10 }
+
+    func claimIdleEntries() {
+        guard let idleMs = integer(at: 4, or: "ERR Invalid min-idle-time argument for XAUTOCLAIM"),
+            let first = bound(at: 5, isStart: true)
+        else { return }
+        var claim = Claim(consumer: bytes(at: 3), idleMsMin: idleMs, deliveredMs: store.wallMs)
+        guard let count = autoclaimCount(isJustID: &claim.isJustID), isName(at: 3),
+            let (log, group) = group(at: 2, of: lookStreamToChange(at: 1), keyAt: 1)
+        else { return }
+        var left = ReadBudget(count: count)
+        var attempts = min(left.entries * Self.attemptsPerClaim, ReadBudget.entriesMax)
+        var (edits, next, taken, hasFailed) = (GroupEdits(), LogID.zero, 0, false)
+        var deleted: [LogID] = []
+        group.eachPending(group.pendingRanks(from: first)) { old in
+            guard left.isLeft, attempts > 0 else {
+                next = old.id
+                return false
+            }
+            attempts -= 1
+            guard let found = entry(old.id, of: log) else {
+                hasFailed = true
+                return false
+            }
+            let new = found.flatMap { take(old, $0, claim) }
+            if found == nil { deleted.append(old.id) } else if new == nil { return true }
+            if new != nil { taken += 1 }
+            edits.replace(old, with: new)
+            left.spend(claim.isJustID ? 0 : unsafe found?.bytes.count ?? 0)
+            return true
+        }
+        if hasFailed { return }
+        let end = out.count
+        out.array(3)
+        out.bulk(next)
+        out.array(taken)
+        out.moveTail(from: end, to: replyStart)
+        out.array(deleted.count)
+        for id in deleted { out.bulk(id) }
+        _ = apply(edits, to: group, at: 2, keyAt: 1, isActive: taken > 0)
+    }
+
+    func autoclaimCount(isJustID: inout Bool) -> Int? {
+        var (count, place) = (100, 6)
+        while place < words.count {
+            if place + 1 < words.count, isWord(place, "count") {
+                place += 1
+                guard let number = unsafe RESPNumber.integer(words[place]), number > 0,
+                    number < 1 << 59
+                else { return failed("ERR COUNT must be > 0") }
+                count = Int(number)
+            } else if isWord(place, "justid") {
+                isJustID = true
+            } else {
+                return failed(RedisError.syntax)
+            }
+            place += 1
+        }
+        return count
+    }
+}

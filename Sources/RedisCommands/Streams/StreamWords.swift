@@ -1,0 +1,104 @@
+import Keyspace
+import Storage
+public import Wire
+
+/// Ids and entries of streams as commands and replies spell them.
+extension LogID {
+    /// Parses `ms-sequence`, or `ms` alone, which has the sequence `missing`.
+    init?(_ word: UnsafeRawBufferPointer, missing: UInt64 = 0) {
+        let dash = unsafe word.firstIndex(of: UInt8(ascii: "-"))
+        let head = unsafe UnsafeRawBufferPointer(rebasing: word[..<(dash ?? word.count)])
+        guard let ms = unsafe ScanCursor.number(head) else { return nil }
+        var sequence: UInt64? = missing
+        if let dash {
+            sequence = unsafe ScanCursor.number(
+                UnsafeRawBufferPointer(rebasing: word[(dash + 1)...]))
+        }
+        guard let sequence else { return nil }
+        self.init(ms, sequence)
+    }
+
+    var word: [UInt8] { Array("\(ms)-\(sequence)".utf8) }
+}
+
+extension Call {
+    static var invalidID: StaticString {
+        "ERR Invalid stream ID specified as stream command argument"
+    }
+
+    /// Writes an error, for a function that returns nil after one.
+    func failed<Result>(_ text: StaticString) -> Result? {
+        out.error(text)
+        return nil
+    }
+
+    func isWord(_ place: Int, _ option: StaticString) -> Bool {
+        unsafe words[place].isOption(option)
+    }
+
+    func bytes(at place: Int) -> [UInt8] { unsafe Array(words[place]) }
+
+    /// nil, here and below: the error has been written.
+    func id(at place: Int) -> LogID? { unsafe LogID(words[place]) ?? failed(Self.invalidID) }
+
+    func ids(from first: Int) -> [LogID]? {
+        let all = (first..<words.count).compactMap { unsafe LogID(words[$0]) }
+        return all.count == words.count - first ? all : failed(Self.invalidID)
+    }
+
+    /// One end of a range: an id, `-`, `+`, or `(` and an id that is left out.
+    func bound(at place: Int, isStart: Bool) -> LogID? {
+        if isWord(place, "-") { return .zero }
+        if isWord(place, "+") { return .max }
+        let word = unsafe words[place]
+        let isOpen = unsafe word.first == UInt8(ascii: "(")
+        let rest = unsafe UnsafeRawBufferPointer(rebasing: word[(isOpen ? 1 : 0)...])
+        guard let id = unsafe LogID(rest, missing: isStart ? 0 : .max) else {
+            return failed(Self.invalidID)
+        }
+        guard isOpen else { return id }
+        if isStart { return id.next ?? failed("ERR invalid start ID for the interval") }
+        return id.preceding ?? failed("ERR invalid end ID for the interval")
+    }
+
+    func integer(at place: Int, or error: StaticString = RedisError.notInteger) -> Int64? {
+        unsafe RESPNumber.integer(words[place]) ?? failed(error)
+    }
+}
+
+extension RESPWriter {
+    /// The head of XREAD's reply.
+    public mutating func streams(_ count: Int) {
+        if version == 3 { map(count) } else { array(count) }
+    }
+
+    mutating func bulk(_ id: LogID) {
+        unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: 64) { room in
+            var text = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: 64)
+            text.write(decimal: id.ms)
+            text.write(byte: UInt8(ascii: "-"))
+            text.write(decimal: id.sequence)
+            unsafe bulk(UnsafeRawBufferPointer(text.written))
+        }
+    }
+
+    mutating func bulk(name: [UInt8]) { unsafe name.withUnsafeBytes { unsafe bulk($0) } }
+
+    mutating func integer(orNull number: Int64?) {
+        if let number { integer(number) } else { null() }
+    }
+
+    /// An entry that came over HTTP has the one field `data`.
+    mutating func entry(_ entry: LogEntry) {
+        array(2)
+        bulk(entry.id)
+        guard entry.kind == .fields else {
+            array(2)
+            bulk(EntryFields.dataName)
+            return unsafe bulk(entry.bytes)
+        }
+        var fields = unsafe EntryFields(entry.bytes)
+        array(fields.count)
+        for _ in 0..<fields.count { unsafe bulk(fields.next()) }
+    }
+}

@@ -1,0 +1,96 @@
+public import Journal
+public import Keyspace
+
+/// Copies a log for a dump, part by part: its head, its groups, and the entries that it had then.
+///
+/// A part is a kind, a label and bytes of the store. It costs the shard only a copy, and
+/// `RDBStream.take` does the slow rest.
+struct StreamExport {
+    enum Part: UInt8 {
+        /// A group is labelled with its name, and an entry with its id.
+        case head, group, fields, data
+        /// The log is complete; it was deleted meanwhile; a page of it is not on this node.
+        case end, dropped, broken
+    }
+
+    /// Returns whether there is room for more.
+    typealias Taking = (Part, _ label: [UInt8], UnsafeRawBufferPointer) -> Bool
+
+    let key: [UInt8]
+    let created: Stamp
+    private let lastID: LogID
+    private var copiedID = LogID.zero
+
+    /// Passes on the head and the groups.
+    init(_ record: Record, in keyspace: inout Keyspace, _ take: Taking) {
+        (key, created, lastID) = (unsafe Array(record.key), record.created, Log(record).lastID)
+        _ = unsafe take(.head, [], record.written)
+        for (name, group) in keyspace.groupRecords(of: Log(record)) {
+            _ = unsafe take(.group, name, group.written)
+        }
+    }
+
+    /// Passes on the next entries. Returns the last part, or nil if there are more.
+    mutating func copy(_ log: Log, in keyspace: inout Keyspace, _ take: Taking) -> Part? {
+        var cursor = keyspace.seek(log, .through(copiedID))
+        while let entry = keyspace.next(&cursor), entry.id <= lastID {
+            copiedID = entry.id
+            let part: Part = entry.kind == .fields ? .fields : .data
+            guard unsafe take(part, entry.id.packed, entry.bytes) else { return nil }
+        }
+        return cursor.state == .ready ? .end : .broken
+    }
+}
+
+extension RDBStream {
+    /// A whole log, in one step. nil: a page of it is not on this node.
+    public init?(_ record: Record, in keyspace: inout Keyspace) {
+        var stream = RDBStream()
+        func take(_ part: StreamExport.Part, _ label: [UInt8], _ bytes: UnsafeRawBufferPointer)
+            -> Bool
+        {
+            unsafe stream.take(part, label, bytes)
+            return true
+        }
+        var export = unsafe StreamExport(record, in: &keyspace, take)
+        guard unsafe export.copy(Log(record), in: &keyspace, take) == .end else { return nil }
+        self = stream
+    }
+
+    mutating func take(_ part: StreamExport.Part, _ label: [UInt8], _ bytes: UnsafeRawBufferPointer)
+    {
+        switch part {
+        case .head:
+            let log = unsafe Log(bytes)
+            (lastID, deletedIDMax) = (log.lastID, log.deletedIDMax)
+            entriesAdded = Int64(clamping: log.addedCount)
+        case .group: groups.append(Group(label, ConsumerGroup(unsafe Members(bytes))))
+        case .fields:
+            var fields = unsafe EntryFields(bytes)
+            add(
+                LogID(packed: label[...]),
+                (0..<fields.count).map { _ in unsafe Array(fields.next()) })
+        case .data:
+            let name = Array(EntryFields.dataName.description.utf8)
+            add(LogID(packed: label[...]), [name, unsafe Array(bytes)])
+        case .end, .dropped, .broken: break
+        }
+    }
+}
+
+extension RDBStream.Group {
+    fileprivate init(_ name: [UInt8], _ group: ConsumerGroup) {
+        self.init(
+            name: name, lastID: group.position.lastID, entriesRead: group.position.entriesRead)
+        for one in group.consumers {
+            var consumer = RDBStream.Consumer(
+                name: one.name, seenMs: one.seenMs, activeMs: one.activeMs)
+            group.eachPending(group.pendingRanks(of: one.name)) {
+                consumer.pending.append(
+                    .init(id: $0.id, deliveredMs: $0.deliveredMs, deliveries: $0.deliveries))
+                return true
+            }
+            consumers.append(consumer)
+        }
+    }
+}
