@@ -81,6 +81,15 @@ import Glibc
         }
     }
 
+    /// For a listening socket that was given to `open`: reports `ended` with -ENOTCONN, once, when
+    /// a client waits. The owner accepts all that wait before it asks again.
+    public func awaitClient(_ index: UInt32) {
+        switch self {
+        case .uring(let driver): unsafe driver.pointee.awaitClient(index)
+        case .epoll(let driver): unsafe driver.pointee.receive(index)
+        }
+    }
+
     /// Stops receiving. A few buffers that are in flight may still arrive.
     public func pause(_ index: UInt32) {
         switch self {

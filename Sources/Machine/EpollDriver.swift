@@ -14,9 +14,9 @@ import Glibc
     private static let readable = UInt32(nt_epoll_in)
     private static let writable = UInt32(nt_epoll_out)
     /// RDHUP alone means only that the peer stopped sending. Retrying a blocked send is harmless
-    /// then.
+    /// then. Urgent data (PRI), as in FTP's ABOR, is handled alike, because a read stops short at it.
     private static let hangUp = UInt32(
-        nt_epoll_hup | nt_epoll_err | nt_epoll_rdhup)
+        nt_epoll_hup | nt_epoll_err | nt_epoll_rdhup | nt_epoll_pri)
     private static let listenerMark: UInt64 = 1 << 62
     private static let wakeMark: UInt64 = 1 << 63
 

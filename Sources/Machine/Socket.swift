@@ -1,3 +1,4 @@
+import CMachine
 import Glibc
 
 /// A host and port as people write them, resolved: `127.0.0.1:6660`, `[::1]:6660`,
@@ -41,25 +42,38 @@ public struct SocketAddress: Sendable {
     }
 
     /// Starts a non-blocking connect. The socket becomes writable once the connect has succeeded or
-    /// failed (SO_ERROR). The caller closes it.
-    public func beginConnection() throws(SystemError) -> Int32 {
+    /// failed (SO_ERROR). The caller closes it. `source` chooses among the machine's addresses.
+    public func beginConnection(from source: SocketAddress? = nil) throws(SystemError) -> Int32 {
         let kind = SOCK_STREAM.rawValue | SOCK_CLOEXEC.rawValue | SOCK_NONBLOCK.rawValue
         let fd = socket(Int32(storage.ss_family), Int32(kind), 0)
         guard fd >= 0 else { throw SystemError("socket", errno, hint: "raise ulimit -n") }
         var on: Int32 = 1
         unsafe setsockopt(
             fd, Int32(IPPROTO_TCP), TCP_NODELAY, &on, socklen_t(MemoryLayout<Int32>.size))
-        let result = unsafe withUnsafePointer(to: storage) { pointer in
-            unsafe pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) {
-                unsafe connect(fd, $0, length)
-            }
-        }
-        guard result == 0 || errno == EINPROGRESS else {
+        guard source?.bind(fd) != false, connectStream(fd) || errno == EINPROGRESS else {
             let code = errno
             close(fd)
             throw SystemError("connect \(text)", code)
         }
         return fd
+    }
+
+    /// The same host with another port.
+    public func with(port: UInt16) -> SocketAddress {
+        var address = self
+        unsafe withUnsafeMutableBytes(of: &address.storage) {
+            unsafe $0.storeBytes(of: port.bigEndian, toByteOffset: 2, as: UInt16.self)
+        }
+        return address
+    }
+
+    /// False: `errno` says why not.
+    fileprivate func bind(_ fd: Int32) -> Bool {
+        unsafe withUnsafePointer(to: storage) { pointer in
+            unsafe pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) {
+                unsafe Glibc.bind(fd, $0, length) == 0
+            }
+        }
     }
 
     private static func named(
@@ -171,16 +185,48 @@ public struct SocketAddress: Sendable {
     ) -> Int32? {
         var attemptsLeft = inUseMs / inUsePauseMs
         while true {
-            let bound = unsafe withUnsafePointer(to: wanted.storage) { pointer in
-                unsafe pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) { address in
-                    unsafe Glibc.bind(fd, address, wanted.length)
-                }
-            }
-            if bound == 0 { return nil }
+            if wanted.bind(fd) { return nil }
             guard errno == EADDRINUSE, attemptsLeft > 0 else { return errno }
             attemptsLeft -= 1
             pause(inUsePauseMs)
         }
+    }
+
+    /// A non-blocking listener for one expected client, on the first of `ports` that is free. Port 0
+    /// lets the kernel choose. It never waits. The caller closes it.
+    public static func listenBriefly(
+        on host: SocketAddress, ports: some Sequence<UInt16>
+    ) -> (fd: Int32, port: UInt16)? {
+        let kind = SOCK_STREAM.rawValue | SOCK_CLOEXEC.rawValue | SOCK_NONBLOCK.rawValue
+        for port in ports {
+            let fd = socket(Int32(host.storage.ss_family), Int32(kind), 0)
+            guard fd >= 0 else { return nil }
+            var on: Int32 = 1
+            unsafe setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, 4)
+            unsafe setsockopt(fd, Int32(IPPROTO_TCP), TCP_NODELAY, &on, 4)
+            if host.with(port: port).bind(fd), Glibc.listen(fd, briefBacklog) == 0,
+                let bound = SocketAddress.local(of: fd)
+            {
+                return (fd, bound.port)
+            }
+            close(fd)
+        }
+        return nil
+    }
+
+    /// The kernel queues one client more than this for a brief listener.
+    public static let briefBacklog: Int32 = 8
+
+    /// The next client that waits at a non-blocking listener.
+    public static func accept(from fd: Int32) -> Int32? {
+        let client = nt_accept(fd)
+        return client >= 0 ? client : nil
+    }
+
+    /// Makes TCP's urgent byte a part of the socket's input. Otherwise the kernel drops it.
+    public static func keepUrgentByte(of fd: Int32) {
+        var on: Int32 = 1
+        unsafe setsockopt(fd, SOL_SOCKET, SO_OOBINLINE, &on, 4)
     }
 
     public static func sleep(milliseconds: Int) {

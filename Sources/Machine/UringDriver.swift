@@ -224,6 +224,20 @@ import Glibc
         }
     }
 
+    /// A receive on a listening socket fails, but this one only once the socket is readable.
+    mutating func awaitClient(_ index: UInt32) {
+        let endpoint = unsafe endpoints + Int(index)
+        guard unsafe endpoint.pointee.flags.intersection([.open, .closing, .receiving]) == .open
+        else { return }
+        let sqe = unsafe nextSubmission()
+        unsafe io_uring_prep_recv(sqe, endpoint.pointee.fd, nil, 0, 0)
+        unsafe sqe.pointee.ioprio |= UInt16(IORING_RECVSEND_POLL_FIRST)
+        unsafe sqe.pointee.user_data =
+            unsafe Operation(.receive, index: index, generation: endpoint.pointee.generation)
+            .rawValue
+        unsafe endpoint.pointee.flags.insert(.receiving)
+    }
+
     mutating func pause(_ index: UInt32) {
         let endpoint = unsafe endpoints + Int(index)
         guard unsafe endpoint.pointee.flags.contains(.wantsReceive) else { return }

@@ -121,6 +121,12 @@ struct TLSShared {
             unsafe shared.deallocate()
         })
 
+    /// The ex_data index that is set in a session of FTP. A browser that was sent to such a port
+    /// offers HTTP, so its handshake fails.
+    static let ftpPlace: Int32 = CRYPTO_get_ex_new_index(
+        CRYPTO_EX_INDEX_SSL, 0, nil, nil, nil, nil)
+    static let ftpApplications = [3] + Array("ftp".utf8) + [8] + Array("ftp-data".utf8)
+
     static func make(
         tickets: TicketKeys, applications: [TLSApplication]
     ) -> UnsafeMutablePointer<TLSShared> {
@@ -148,7 +154,8 @@ private func chooseApplication(
     guard let chosen = unsafe chosen, let chosenCount = unsafe chosenCount,
         let offered = unsafe offered
     else { return SSL_TLSEXT_ERR_NOACK }
-    let ours = unsafe TLSShared.of(session).pointee.applications
+    let isFTP = unsafe SSL_get_ex_data(session, TLSShared.ftpPlace) != nil
+    let ours = unsafe isFTP ? TLSShared.ftpApplications : TLSShared.of(session).pointee.applications
     var place = 0
     while place < ours.count {
         let count = Int(ours[place])

@@ -153,8 +153,18 @@ import Invariant
     private static let recordOverhead = 64
     private static let recordBytesMax = 16_384
 
+    /// What the connection is for.
+    public enum Purpose: Sendable {
+        /// One of the context's applications.
+        case node
+        case ftpControl
+        /// It gets no tickets. A client that only uploads would close with them unread, and its
+        /// kernel would then reset the connection and drop the end of the file.
+        case ftpData
+    }
+
     /// Returns nil if allocation fails.
-    public init?(_ context: TLSContext) {
+    public init?(_ context: TLSContext, for purpose: Purpose = .node) {
         guard let handle = unsafe SSL_new(context.handle) else { return nil }
         guard let bio = unsafe BIO_new(Self.method) else {
             unsafe SSL_free(handle)
@@ -166,6 +176,8 @@ import Invariant
         unsafe BIO_set_init(bio, 1)
         unsafe SSL_set_bio(handle, bio, bio)
         unsafe SSL_set_accept_state(handle)
+        if purpose != .node { unsafe SSL_set_ex_data(handle, TLSShared.ftpPlace, state) }
+        if purpose == .ftpData { unsafe SSL_set_num_tickets(handle, 0) }
     }
 
     public func free() {

@@ -13,6 +13,7 @@ enum {
     nt_epoll_in = EPOLLIN,
     nt_epoll_out = EPOLLOUT,
     nt_epoll_rdhup = EPOLLRDHUP,
+    nt_epoll_pri = EPOLLPRI,
     nt_epoll_hup = EPOLLHUP,
     nt_epoll_err = EPOLLERR,
 };

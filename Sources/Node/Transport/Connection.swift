@@ -93,6 +93,8 @@ internal import Wire
         /// `hasWrite`: that write has arrived.
         static let awaitsWrite = Flags(rawValue: 1 << 25)
         static let hasWrite = Flags(rawValue: 1 << 26)
+        /// Input waits, and the connection stays open, until work on a file goes on.
+        static let awaitsFile = Flags(rawValue: 1 << 27)
         /// Accepted by the listener of `--operations`.
         static let operations = Flags(rawValue: 1 << 29)
         /// `--log-level` is `debug`: each request is noted, so that its refusal can be logged.

@@ -127,7 +127,7 @@ extension Shard {
         let hasOutput =
             line.firstBlock != Connection.noBlock
             || line.pendingCount > 0 || holdsEvents(line)
-            || !flags.isDisjoint(with: [.awaitsHome, .awaitsWrite])
+            || !flags.isDisjoint(with: [.awaitsHome, .awaitsWrite, .awaitsFile])
 
         if !hasOutput, line.phase != .streaming, !flags.contains(.runnable) {
             if flags.contains(.closeAfterReply) { return linger(line) }

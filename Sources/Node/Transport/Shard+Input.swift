@@ -72,7 +72,7 @@ extension Shard {
     /// Whether the connection's next request may be parsed now.
     mutating func mayServe(_ line: Line) -> Bool {
         return line.flags.isDisjoint(with: [
-            .closeAfterReply, .runnable, .servesManyKeys, .awaitsHome, .awaitsWrite,
+            .closeAfterReply, .runnable, .servesManyKeys, .awaitsHome, .awaitsWrite, .awaitsFile,
         ])
             && line.phase != .streaming
             && hasOutputRoom(line)
