@@ -7,6 +7,8 @@ struct LogWork: ~Copyable {
     var sweep = LogSweep()
     /// The parts that the running request has changed in a draft.
     var drafted: [RecordName] = []
+    /// Where the changes since `beginLogWrites` begin in the outbox.
+    var sharedFrom: Int?
 }
 
 /// Reading and writing logs. The keyspace plans a write, and the store carries it out as ordinary
@@ -73,9 +75,15 @@ extension Store {
         }
         var command = command
         (command.principal, command.reach) = (head.owner, .all)
+        let sharedCount = outbox.changes.count
         let reply = unsafe Log(head).parts?.withKey(.side, name) { side in
             command.key = unsafe Key(LogParts.table, side, keyspace.hashing)
             return changePart(command)
+        }
+        // No node may have an append without the side that remembers it, or a retry would double it.
+        if let first = logs.sharedFrom, outbox.changes.count > sharedCount {
+            outbox.changes.insert(outbox.changes.removeLast(), at: first)
+            logs.sharedFrom = first + 1
         }
         if hasStrongTables, !isDrafting { syncIfStrong(key.table) }
         return reply ?? Reply(.missing)
@@ -85,11 +93,14 @@ extension Store {
     public mutating func beginLogWrites() -> Bool {
         guard journalMark.transaction == 0, !isDrafting else { return false }
         beginAtomicWrites()
+        logs.sharedFrom = outbox.changes.count
         return true
     }
 
     public mutating func endLogWrites(_ hasBegun: Bool) {
-        if hasBegun { endAtomicWrites() }
+        guard hasBegun else { return }
+        endAtomicWrites()
+        logs.sharedFrom = nil
     }
 
     public mutating func atomically<Answer>(_ body: (inout Store) -> Answer) -> Answer {

@@ -1,0 +1,333 @@
+import Testing
+
+@testable import Keyspace
+
+/// An entry as a test remembers it.
+private struct Kept: Equatable {
+    var offset: LogOffset
+    var id: LogID
+    var bytes: [UInt8]
+}
+
+/// A keyspace with logs, written as the store writes them. A `replica` gets each change as the
+/// journal has it.
+private final class Logs {
+    let shard: Shard
+    var replica: Shard?
+    private var plan = LogPlan()
+
+    init(origin: UInt8 = 0) throws { shard = try Shard({ $0.origin = origin }) }
+
+    func log(_ name: String = "log") -> Log { Log(shard.run(.get, Array(name.utf8)).record!) }
+
+    @discardableResult
+    func write(
+        _ values: [[UInt8]] = [], to name: String = "log", id: NewLogEntry.ID = .automatic,
+        _ change: (inout LogWrite) -> Void = { _ in }
+    ) -> LogReply {
+        Array(name.utf8).withUnsafeBytes { key in
+            Array(values.joined()).withUnsafeBytes { all in
+                var write = LogWrite(Key(0, key, shard.space.hashing), by: Principal(rawValue: 2))
+                change(&write)
+                var place = 0
+                let entries = values.map { value in
+                    place += value.count
+                    return NewLogEntry(.init(rebasing: all[place - value.count..<place]), id: id)
+                }
+                let reply = entries.withUnsafeBufferPointer {
+                    shard.space.plan(write, $0, into: &plan, at: shard.now) { Slot.of(key) }
+                }
+                guard reply.status == .done, let head = plan.head else { return reply }
+                place = 0
+                for _ in 0..<plan.pageCount { run(plan.page(at: &place, shard.space.hashing)) }
+                run(head)
+                while let parts = log(name).parts,
+                    let part = shard.space.needlessPart(of: parts, before: log(name).firstPage)
+                {
+                    delete(part)
+                }
+                return reply
+            }
+        }
+    }
+
+    func delete(_ part: Record) {
+        Array(part.key).withUnsafeBytes {
+            run(Command(.delete, Key(LogParts.table, $0, shard.space.hashing), reach: .all))
+        }
+    }
+
+    private func run(_ command: Command) {
+        let reply = shard.space.run(command, at: shard.now)
+        #expect([.created, .updated, .deleted].contains(reply.status))
+        guard let replica, let record = reply.record else { return }
+        let spliced = shard.space.spliced
+        let applied =
+            spliced.position == reply.position
+            ? replica.space.apply(
+                Self.incoming(record, replica), splicing: spliced.splice, on: spliced.base,
+                at: shard.now)
+            : replica.space.apply(Self.incoming(record, replica), at: shard.now, isLogged: false)
+        #expect(applied == .taken)
+    }
+
+    private static func incoming(_ record: Record, _ shard: Shard) -> Incoming {
+        Incoming(
+            Key(record.table, record.key, shard.space.hashing), Value(record.kind, record.written),
+            version: record.version, stamp: record.stamp, created: record.created,
+            owner: record.owner, expiresAt: record.expiresAt, isTombstone: record.isTombstone)
+    }
+
+    /// Merges the records of another node.
+    func merge(_ other: Logs, where isSent: (Record) -> Bool = { _ in true }) {
+        var cursor: UInt64 = 0
+        var all: [Record] = []
+        while other.shard.space.walk(&cursor, { all.append($0) }) {}
+        for record in all where isSent(record) {
+            _ = shard.space.merge(Self.incoming(record, shard), at: shard.now)
+        }
+    }
+
+    func read(
+        _ place: LogPlace = .start, of name: String = "log", count: Int = .max,
+        backwards: Bool = false
+    ) -> (entries: [Kept], state: LogCursor.State) {
+        var cursor = shard.space.seek(log(name), place)
+        var found: [Kept] = []
+        while found.count < count,
+            let entry = backwards ? shard.space.previous(&cursor) : shard.space.next(&cursor)
+        {
+            let bytes = Array(entry.bytes.assumingMemoryBound(to: UInt8.self))
+            found.append(Kept(offset: entry.offset, id: entry.id, bytes: bytes))
+        }
+        return (found, cursor.state)
+    }
+}
+
+private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]] {
+    Array(repeating: Array(repeating: byte, count: bytes), count: count)
+}
+
+@Suite("Logs") struct LogValueTests {
+    @Test(arguments: [1, 2, 3, 4])
+    func `a log is what an array has after the same, and so in a replay`(_ seed: UInt64) throws {
+        let (logs, copy) = (try Logs(), try Logs())
+        logs.replica = copy.shard
+        var dice = Dice(seed)
+        var model: [Kept] = []
+        var (kept, note, dropped) = (LogRetention(), [UInt8](), [LogOffset]())
+        func drop(while mustGo: () -> Bool) {
+            while !model.isEmpty, mustGo() { dropped.append(model.removeFirst().offset) }
+        }
+        logs.write()
+        for round in 0..<2500 {
+            logs.shard.now += Int64(dice.roll(3))
+            switch dice.roll(40) {
+            case 0:
+                let count = model.count - dice.roll(model.count / 8 + 2)
+                let expected = model.count - max(0, count)
+                let reply = logs.write { $0.trim = LogTrim(count: max(0, count)) }
+                #expect(reply.removed >= expected)
+                drop { model.count > count }
+            case 1 where !model.isEmpty:
+                let id = model[dice.roll(model.count / 8 + 1)].id
+                logs.write { $0.trim = LogTrim(before: id) }
+                drop { model[0].id < id }
+            case 2 where seed > 2 && dice.roll(4) == 0:
+                kept =
+                    [
+                        LogRetention(), LogRetention(count: 1 + dice.roll(90)),
+                        LogRetention(bytes: 1 + dice.roll(60_000)), LogRetention(ageMs: 100),
+                    ][dice.roll(4)]
+                logs.write { $0.retention = kept }
+            case 3...7 where !model.isEmpty:
+                let id = model.remove(at: dice.roll(model.count)).id
+                #expect(logs.write { $0.deleted = id }.removed >= 1)
+                #expect(logs.write { $0.deleted = id }.removed == 0)
+            case 8:
+                note = Array(repeating: UInt8(round & 255), count: dice.roll(300))
+                note.withUnsafeBytes { bytes in _ = logs.write { $0.note = bytes } }
+            default:
+                let most = dice.roll(60) == 0 ? 70_000 : [1, 20, 300, 1500][dice.roll(4)]
+                let new = (0..<(dice.roll(8) == 0 ? 1 + dice.roll(12) : 1)).map { _ in
+                    [UInt8](repeating: UInt8(dice.roll(256)), count: dice.roll(most))
+                }
+                var id = logs.log().lastID
+                let ms = id.ms + 1 + UInt64(dice.roll(5))
+                let isExplicit = dice.roll(10) == 0
+                let reply = logs.write(new, id: isExplicit ? .within(ms: ms) : .automatic)
+                #expect(reply.end > model.last?.offset ?? .zero)
+                let wanted = isExplicit ? ms : UInt64(reply.end.stamp.milliseconds)
+                for (place, bytes) in new.enumerated() {
+                    id = wanted > id.ms ? LogID(wanted, 0) : LogID(id.ms, id.sequence + 1)
+                    let offset = LogOffset(stamp: reply.end.stamp, ordinal: UInt32(place))
+                    model.append(Kept(offset: offset, id: id, bytes: bytes))
+                }
+            }
+            drop {
+                kept.count > 0 && model.count > kept.count
+                    || kept.ageMs > 0
+                        && logs.shard.now - model[0].offset.stamp.milliseconds >= kept.ageMs
+                    || kept.bytes > 0 && model.count > 1
+                        && model.reduce(0) { $0 + $1.bytes.count } > kept.bytes
+            }
+            try #require(logs.log().count == model.count, "round \(round)")
+            if !model.isEmpty {
+                let place = dice.roll(model.count)
+                let (one, rest) = (model[place], Array(model[place...].prefix(3)))
+                try #require(logs.read(.from(one.id), count: 3).entries == rest)
+                try #require(logs.read(.after(one.offset), count: 2).entries == Array(rest[1...]))
+                let back = logs.read(.through(one.id), count: 3, backwards: true).entries
+                try #require(back == model[...place].suffix(3).reversed())
+                let last = dice.roll(20)
+                try #require(logs.read(.last(last)).entries == model.suffix(last))
+            }
+            guard round % 250 == 249 else { continue }
+            for one in [logs, copy] {
+                one.shard.space.audit()
+                try #require(one.read().entries == model)
+                #expect(one.log().bytes == model.reduce(0) { $0 + $1.bytes.count })
+                #expect(Array(one.log().note) == note)
+                let state = one.log().state
+                #expect(one.shard.count(of: LogParts.table) == state.tailPage - state.firstPage)
+                for old in dropped.dropLast().suffix(20) {
+                    #expect(one.read(.after(old)).state == .gone)
+                }
+            }
+        }
+    }
+
+    @Test func `an offset has 33 characters, which sort as the offsets do`() {
+        let stamp = Stamp(milliseconds: 1_798_320_647_123, counter: 1, origin: 3)
+        let all = [LogOffset.zero, LogOffset(stamp: stamp), LogOffset(stamp: stamp, ordinal: 2)]
+        #expect(
+            all.map(\.text) == [
+                "0000000000000000_0000000000000000", "0001798320647123_0000259000000000",
+                "0001798320647123_0000259000000002",
+            ])
+        func parse(_ text: String) -> LogOffset? {
+            Array(text.utf8).withUnsafeBytes { LogOffset($0) }
+        }
+        for offset in all + [.max] { #expect(parse(offset.text) == offset) }
+        #expect(parse("9999999999999999_9999999999999999") == .max)
+        for text in [
+            "", "-1", "0000000000000000-0000000000000000", "000000000000000a_0000000000000000",
+        ] {
+            #expect(parse(text) == nil)
+        }
+    }
+
+    @Test func `the parts of a log can be put into every slot`() {
+        for slot in 0..<UInt16(Slot.count) {
+            let parts = LogParts(tag: LogParts.tag(forCRC: slot), id: Stamp(rawValue: 0x7B7D))
+            #expect(parts.withKey(.anchor) { Slot.of($0) == slot && LogParts(ofKey: $0) == parts })
+        }
+    }
+
+    @Test(arguments: [0, 16, 256, 1024])
+    func `an entry takes at most 24 bytes beyond its own`(_ bytes: Int) throws {
+        let logs = try Logs()
+        let count = (2 << 20) / (bytes + 100)
+        for _ in 0..<count { logs.write(values(1, 7, bytes: bytes)) }
+        // What the index and the listing take for each page is less than 32 bytes.
+        let taken = logs.shard.liveBytes + 32 * logs.shard.count - logs.log().value.count
+        #expect(taken + logs.log().tailBytes <= count * (bytes + 24))
+    }
+
+    @Test func `an offset of a deleted log means nothing in a new one`() throws {
+        let logs = try Logs()
+        let old = logs.write(values(3, 1)).end
+        logs.shard.delete("log")
+        logs.write()
+        #expect(logs.read(.after(old)).state == .ahead)
+        logs.write(values(5, 2))
+        #expect(logs.read(.after(old)).state == .gone)
+        #expect(logs.read(.after(.zero)).entries.count == 5)
+    }
+
+    @Test func `when both sides of a partition append, readers of the lost side are told`() throws {
+        let (one, other) = (try Logs(origin: 1), try Logs(origin: 2))
+        let common = one.write(values(40, 0)).end
+        other.merge(one)
+        let lost = (0..<60).map { _ in one.write(values(1, 1)).end }
+        for _ in 0..<70 { other.write(values(1, 2)) }
+        one.merge(other)
+        other.merge(one)
+        for logs in [one, other] {
+            #expect(logs.read(.after(common)).entries.map(\.bytes) == values(70, 2))
+            for offset in lost { #expect(logs.read(.after(offset)).state == .gone) }
+        }
+    }
+
+    @Test func `a reader waits for a page that has not arrived, and skips nothing`() throws {
+        let (one, other) = (try Logs(origin: 1), try Logs(origin: 2))
+        one.write(values(100, 1))
+        other.merge(one) { $0.table == 0 || LogParts.pageNumber(ofKey: $0.key) != 1 }
+        #expect(other.read().entries.isEmpty && other.read().state == .missing)
+        #expect(other.write { $0.trim = LogTrim(count: 1) }.status == .missingPage)
+        #expect(other.write(values(1, 2)).status == .done)
+        other.merge(one)
+        #expect(other.read().entries.count == 101)
+    }
+
+    @Test func `a log whose old pages another node has deleted goes on after them`() throws {
+        let logs = try Logs(origin: 1)
+        logs.write(values(100, 1))
+        let all = logs.read().entries
+        for _ in 0..<2 {
+            let page = logs.shard.space.firstPart(.page, of: logs.log().parts!)
+            logs.delete(try #require(page))
+        }
+        let dueMs = logs.shard.space.trimDueMs(of: logs.log())
+        #expect(dueMs == 0)
+        logs.write()
+        let left = logs.read().entries
+        #expect(left.count == 66 && logs.log().count == 66 && left == all.suffix(66))
+        #expect(logs.read(.after(all[20].offset)).state == .gone)
+    }
+
+    @Test func `a fork has the offsets of its source, and then greater ones`() throws {
+        let (source, fork) = (try Logs(), try Logs())
+        fork.shard.now -= 5000
+        source.write(values(100, 1)) { $0.trim = LogTrim(count: 90) }
+        let all = source.read().entries
+        var cursor = source.shard.space.seek(source.log(), .start)
+        while case let slice = source.shard.space.copyLog(
+            &cursor, through: all[69].offset, bytesMax: 10_000), !slice.isEmpty
+        {
+            slice.withUnsafeBytes { bytes in
+                _ = fork.write { ($0.start, $0.copied) = (source.log().start, bytes) }
+            }
+        }
+        #expect(fork.read(.after(source.log().start)).entries == Array(all[..<70]))
+        #expect(fork.write(values(1, 2)).end > all[69].offset)
+        #expect(fork.read(.after(all[70].offset)).state == .gone)
+    }
+
+    @Test func `a write that is refused changes nothing`() throws {
+        let logs = try Logs()
+        logs.shard.put("text", "1")
+        #expect(logs.write(values(1, 1), to: "text").status == .wrongKind)
+        #expect(logs.write { $0.creates = false }.status == .refused(.missing))
+        #expect(logs.write(values(1, 1), id: .exactly(LogID(5, 5))).status == .done)
+        #expect(logs.write(values(2, 1), id: .exactly(LogID(6, 0))).status == .idTooSmall)
+        #expect(logs.write { $0.lastID = LogID(5, 4) }.status == .idTooSmall)
+        logs.write { $0.lastID = .max }
+        #expect(logs.write(values(1, 1)).status == .idsExhausted)
+        logs.write { $0.closes = true }
+        #expect(logs.write(values(1, 1)).status == .closed)
+        #expect(logs.log().count == 1)
+    }
+
+    @Test func `a log with a sliding expiry lives while it is written`() throws {
+        let logs = try Logs()
+        logs.write { $0.idleMs = 1000 }
+        for _ in 0..<5 {
+            logs.shard.now += 999
+            logs.write(values(1, 1))
+        }
+        #expect(logs.log().count == 5)
+        logs.shard.now += 1050
+        #expect(logs.shard.get("log").status == .missing)
+    }
+}
