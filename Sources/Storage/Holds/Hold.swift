@@ -67,6 +67,8 @@ public struct Hold {
     public var needsRecord = false
     /// Writes to the record that wait for the cluster's agreement.
     public var pendingWrites = 0
+    /// When a mark last arrived. Its node is alive then, although the outlook may not show that yet.
+    var heardMs: Int64 = 0
     var dueTick: Int64?
 
     public init(_ name: RecordName) { self.name = name }
@@ -109,7 +111,9 @@ public struct Hold {
                 return .write(HoldMark(origin: own.origin, terms: own.terms, leftMs: nowMs))
             }
         }
-        let ends = marks.map { max($0.leftMs ?? 0, sinceMs) + $0.terms.lingerMs }
+        let ends = marks.map {
+            max($0.leftMs ?? heardMs + Self.turnMs, sinceMs) + $0.terms.lingerMs
+        }
         guard outlook.mayEnd, !isHeld(outlook), let endMs = ends.max() else {
             return .wait(untilMs: nil)
         }

@@ -56,11 +56,12 @@ public struct HoldBook {
 
     /// Notes that a node's mark was stored, or with nil that it was deleted.
     public mutating func note(
-        _ mark: HoldMark?, of origin: Origin, _ name: RecordName, _ hash: UInt64
+        _ mark: HoldMark?, of origin: Origin, _ name: RecordName, _ hash: UInt64, at nowMs: Int64
     ) {
         change(hash, adding: name) { hold in
             hold.marks.removeAll { $0.origin == origin }
             if let mark { hold.marks.append(mark) }
+            hold.heardMs = nowMs
         }
     }
 

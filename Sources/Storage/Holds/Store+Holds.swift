@@ -77,7 +77,7 @@ extension Store {
             }
         }
         let hash = hash(of: name)
-        if status.isDone { feed.holds.note(mark, of: origin, name, hash) }
+        if status.isDone { feed.holds.note(mark, of: origin, name, hash, at: wallMs) }
         return status
     }
 
@@ -98,7 +98,7 @@ extension Store {
             terms: .init(principal: Principal(rawValue: owner), reach: reach, lingerMs: lingerMs),
             leftMs: leftMs == 0 ? nil : leftMs)
         let hash = hash(of: name)
-        feed.holds.note(isStored ? mark : nil, of: origin, name, hash)
+        feed.holds.note(isStored ? mark : nil, of: origin, name, hash, at: wallMs)
         feed.hasSubscribers = true
     }
 
