@@ -16,6 +16,8 @@ public import Keyspace
         case initialEvent
         /// An event that a client missed. `stamp` is the number of the change.
         case change
+        /// The event of a log's entry.
+        case entry
     }
 
     public struct Name: Equatable {

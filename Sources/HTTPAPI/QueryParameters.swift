@@ -21,6 +21,9 @@ public struct QueryParameters: OptionSet, Sendable {
     @inlinable public static var local: QueryParameters { QueryParameters(rawValue: 1 << 11) }
     @inlinable static var all: QueryParameters { QueryParameters(rawValue: 1 << 12) }
     @inlinable static var node: QueryParameters { QueryParameters(rawValue: 1 << 13) }
+    @inlinable static var from: QueryParameters { QueryParameters(rawValue: 1 << 14) }
+    /// `keep`, `keep_bytes` and `keep_for`.
+    @inlinable static var retention: QueryParameters { QueryParameters(rawValue: 7 << 15) }
     @inlinable static var raw: QueryParameters { QueryParameters(rawValue: 1 << 20) }
     @inlinable static var event: QueryParameters { QueryParameters(rawValue: 1 << 21) }
     @inlinable static var hold: QueryParameters { QueryParameters(rawValue: 1 << 22) }
@@ -46,6 +49,10 @@ public struct QueryParameters: OptionSet, Sendable {
         case 10: "period"
         case 11: "local"
         case 12: "all"
+        case 14: "from"
+        case 15: "keep"
+        case 16: "keep_bytes"
+        case 17: "keep_for"
         case 20: "raw"
         case 21: "event"
         case 22: "hold"

@@ -7,7 +7,7 @@ public import Wire
 public enum Route: UInt8, CaseIterable, Sendable {
     case record, keys, records, count, table, subscribeKey, subscribeTable, subscribers
     case subscribe, socket
-    case publish
+    case publish, append
     case login, signup, session, renewal, logout, password, users, user
     case apiKeys, apiKey, usage, usageStats
     case ownRecord, ownKeys, ownStream, ownStreams
@@ -120,7 +120,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
     }
 
     @inlinable static var stream: QueryParameters {
-        [.initial, .lastEventID, .accessToken, .raw, .event, .hold, .linger, .datastar]
+        [.initial, .lastEventID, .accessToken, .from, .raw, .event, .hold, .linger, .datastar]
     }
 
     @inlinable @inline(__always)
@@ -129,13 +129,19 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case .record:
             Row(
                 path: "/{table}/key/{key}",
-                get: Operation(summary: "Read a record", access: .reader),
+                get: Operation(summary: "Read a record", takes: .from, access: .reader),
                 put: Operation(
                     summary: "Write a record", takes: .ttl, body: .value, access: .writer),
                 patch: Operation(
                     summary: "Change members of a record", takes: .ttl, body: .patch,
                     access: .writer),
                 delete: Operation(summary: "Delete a record", access: .writer))
+        case .append:
+            Row(
+                path: "/{table}/append/{key}",
+                post: Operation(
+                    summary: "Append an entry to a log", takes: [.ttl, .retention], body: .value,
+                    access: .writer))
         case .keys:
             Row(
                 path: "/{table}/keys",

@@ -22,6 +22,7 @@ public import Wire
         isOpened =
             unsafe body.bytes.begins(with: "{\"error\":")
             || body.bytes.begins(with: "{\"message\":")
+            || body.bytes.begins(with: "{\"offset\":")
         name = unsafe body.isEmpty || isOpened ? "" : ",\"record\":"
     }
 

@@ -11,7 +11,7 @@ public import Wire
 @safe public struct SocketRequest {
     public enum Operation: UInt8 {
         case get, put, delete, keys, subscribe, unsubscribe, ping, auth
-        case publish, hold, release
+        case publish, hold, release, append
 
         public var name: StaticString {
             switch self {
@@ -26,6 +26,7 @@ public import Wire
             case .publish: "publish"
             case .hold: "hold"
             case .release: "release"
+            case .append: "append"
             }
         }
 
@@ -35,19 +36,21 @@ public import Wire
             case .id, .op: true
             case .table: self != .ping && self != .auth
             case .key: self != .keys && self != .ping && self != .auth
-            case .value: self == .put || self == .publish
-            case .ttl, .ifNoneMatch: self == .put
-            case .ifMatch: self == .put || self == .delete
+            case .value: self == .put || self == .publish || self == .append
+            case .ttl: self == .put || self == .append
+            case .ifNoneMatch: self == .put
+            case .keep, .keepBytes, .keepFor: self == .append
+            case .ifMatch: self == .put || self == .delete || self == .append
             case .limit, .cursor: self == .keys
             case .prefix: self == .keys || self == .subscribe || self == .unsubscribe
             case .keys: self == .subscribe || self == .unsubscribe
-            case .initial, .lastEventID: self == .subscribe
+            case .initial, .lastEventID, .from: self == .subscribe
             case .token: self == .auth
             case .linger: self == .hold
             }
         }
 
-        fileprivate static var count: UInt8 { 11 }
+        fileprivate static var count: UInt8 { 12 }
     }
 
     /// The topics of a subscription.
@@ -88,6 +91,8 @@ public import Wire
     /// Whether the client wants the present records first.
     public var initial = true
     public var lastEventID: UnsafeRawBufferPointer? = nil
+    public var from: LogFrom? = nil
+    public var appending = AppendOptions()
     public var token = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
 
     @safe public enum Parsed {
@@ -99,6 +104,7 @@ public import Wire
     fileprivate enum Member: Int {
         case id, op, table, key, keys, prefix, value, ttl, ifMatch, ifNoneMatch, limit, cursor
         case initial, lastEventID, token, linger
+        case from, keep, keepBytes, keepFor
 
         var name: StaticString {
             switch self {
@@ -118,6 +124,10 @@ public import Wire
             case .lastEventID: "lastEventId"
             case .token: "token"
             case .linger: "linger"
+            case .from: "from"
+            case .keep: "keep"
+            case .keepBytes: "keepBytes"
+            case .keepFor: "keepFor"
             }
         }
     }
@@ -138,7 +148,7 @@ extension SocketRequest {
     @safe private struct Reading {
         private let message: UnsafeRawBufferPointer
         private var writer: ByteWriter
-        private var values = InlineArray<16, Range<Int>?>(repeating: nil)
+        private var values = InlineArray<20, Range<Int>?>(repeating: nil)
         var request = SocketRequest()
 
         init(_ message: UnsafeRawBufferPointer, _ writer: ByteWriter) {
@@ -154,7 +164,7 @@ extension SocketRequest {
             if let fault { return fault }
             guard let operation = readOperation() else {
                 return
-                    "op is subscribe, unsubscribe, get, put, delete, keys, publish, hold, release, auth or ping"
+                    "op is subscribe, unsubscribe, get, put, append, delete, keys, publish, hold, release, auth or ping"
             }
             request.operation = operation
             for place in 0..<values.count where values[place] != nil {
@@ -166,9 +176,10 @@ extension SocketRequest {
             if let fault = readNames(operation) { return fault }
             switch operation {
             case .put: return readWrite() ?? readConditions()
+            case .append: return readWrite() ?? readConditions() ?? readRetention()
             case .delete: return readConditions()
             case .keys: return readPage()
-            case .subscribe, .unsubscribe: return readTopics()
+            case .subscribe, .unsubscribe: return readTopics() ?? readFrom()
             case .publish: return readWrite()
             case .hold: return readLinger()
             case .get, .ping, .release: return nil
@@ -275,9 +286,8 @@ extension SocketRequest {
                 return "The operation \(request.operation.name) needs a value"
             }
             unsafe request.value = unsafe value
-            guard let raw = unsafe raw(.ttl) else { return nil }
-            let isNumber = unsafe JSONKind(of: raw) == .number
-            guard let written = unsafe isNumber ? raw : text(.ttl, bytesMax: 64),
+            guard unsafe raw(.ttl) != nil else { return nil }
+            guard let written = unsafe word(.ttl),
                 let milliseconds = unsafe TTL.parse(written.bytes)
             else { return .badTTL }
             request.ttlMs = milliseconds
@@ -292,6 +302,42 @@ extension SocketRequest {
             else { return HoldQuery.badLinger }
             request.lingerMs = milliseconds
             return nil
+        }
+
+        private mutating func readRetention() -> ErrorText? {
+            if let raw = unsafe raw(.keep) {
+                guard let count = unsafe AppendOptions.number(raw.bytes) else {
+                    return .badRetention
+                }
+                request.appending.count = count
+            }
+            if let raw = unsafe raw(.keepBytes) {
+                guard let bytes = unsafe AppendOptions.number(raw.bytes) else {
+                    return .badRetention
+                }
+                request.appending.bytes = bytes
+            }
+            guard unsafe raw(.keepFor) != nil else { return nil }
+            guard let word = unsafe word(.keepFor), let ageMs = unsafe AppendOptions.age(word.bytes)
+            else { return .badRetention }
+            request.appending.ageMs = ageMs
+            return nil
+        }
+
+        private mutating func readFrom() -> ErrorText? {
+            guard unsafe raw(.from) != nil else { return nil }
+            guard let word = unsafe word(.from), let from = unsafe LogFrom(word) else {
+                return .badFrom
+            }
+            request.from = from
+            let mayBeMany = unsafe from.offset == nil && raw(.keys) != nil
+            return unsafe raw(.key) != nil || mayBeMany ? nil : .fromNeedsKey
+        }
+
+        /// A number as it was sent, or a short string, decoded.
+        private mutating func word(_ member: Member) -> UnsafeRawBufferPointer? {
+            guard let raw = unsafe raw(member) else { return nil }
+            return unsafe JSONKind(of: raw) == .number ? raw : text(member, bytesMax: 64)
         }
 
         private mutating func readConditions() -> ErrorText? {

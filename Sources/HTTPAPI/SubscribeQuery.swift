@@ -15,6 +15,8 @@ public struct SubscribeQuery {
     public var accessToken: [UInt8]? = nil
     public var lastID: [UInt8]? = nil
     public var skipsInitial = false
+    /// The values of `from`: for one log as `table/key`, and with an empty name for all others.
+    private var froms: [[UInt8]: LogFrom] = [:]
 
     /// `path` is nil for `/subscribe`, whose topics name their tables.
     public init(_ request: borrowing Request, _ path: TablePath?) throws(RequestRefusal) {
@@ -38,6 +40,8 @@ public struct SubscribeQuery {
                 guard skipsInitial || all.slice(item.value).equals("true") else {
                     throw .bad("initial is true or false")
                 }
+            } else if QueryName.isNamed(name, "from") {
+                try readFrom(Self.decoded(all.slice(item.value)))
             } else if QueryName.isNamed(name, "lastEventId") {
                 lastID = try Self.decoded(all.slice(item.value))
             } else if QueryName.isNamed(name, "access_token") {
@@ -62,6 +66,36 @@ public struct SubscribeQuery {
             topics.append((table, false, []))
         }
         leaveOutCovered()
+        if !froms.isEmpty { try checkFroms() }
+    }
+
+    /// Where to begin if the topic is a log; nil if the request does not say.
+    public func from(of topic: Topic) -> LogFrom? {
+        guard topic.isKey, !froms.isEmpty else { return nil }
+        return froms[Self.name(of: topic)] ?? froms[[]]
+    }
+
+    private static func name(of topic: Topic) -> [UInt8] {
+        topic.table + [UInt8(ascii: "/")] + topic.bytes
+    }
+
+    /// `FROM` or `table/key:FROM`.
+    private mutating func readFrom(_ text: [UInt8]) throws(RequestRefusal) {
+        let colon = text.lastIndex(of: UInt8(ascii: ":"))
+        let word = text[(colon.map { $0 + 1 } ?? 0)...]
+        guard let from = unsafe word.withUnsafeBytes({ unsafe LogFrom($0) }) else {
+            throw .bad(.badFrom)
+        }
+        guard froms.updateValue(from, forKey: Array(text[..<(colon ?? 0)])) == nil else {
+            throw .bad("from is given twice for the same log")
+        }
+    }
+
+    private func checkFroms() throws(RequestRefusal) {
+        let names = Set(topics.filter(\.isKey).map(Self.name))
+        guard !names.isEmpty, froms.keys.allSatisfy({ $0.isEmpty || names.contains($0) }),
+            froms[[]]?.offset == nil || names.subtracting(froms.keys).count <= 1
+        else { throw .bad(.fromNeedsKey) }
     }
 
     private mutating func readOutward(_ name: RawSpan, _ value: RawSpan) throws(RequestRefusal) {
@@ -124,7 +158,7 @@ public struct SubscribeQuery {
     }
 
     /// Removes topics that another topic of the same stream covers, so that each event is sent
-    /// once. Keys come before prefixes.
+    /// once. A key with `from` stays. Keys come before prefixes.
     private mutating func leaveOutCovered() {
         var kept: [Topic] = []
         for topic in topics.sorted(by: {
@@ -138,7 +172,7 @@ public struct SubscribeQuery {
             let isRepeated = kept.contains {
                 $0.isKey == topic.isKey && $0.table == topic.table && $0.bytes == topic.bytes
             }
-            if !isCovered, !isRepeated { kept.append(topic) }
+            if !isCovered || from(of: topic) != nil, !isRepeated { kept.append(topic) }
         }
         topics = kept
     }
@@ -154,7 +188,7 @@ public struct RequestRefusal: Error {
         self.sentence = sentence
     }
 
-    static func bad(_ sentence: ErrorText) -> RequestRefusal {
+    public static func bad(_ sentence: ErrorText) -> RequestRefusal {
         RequestRefusal(status: .badRequest, sentence: sentence)
     }
 }

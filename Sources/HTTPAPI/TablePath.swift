@@ -28,6 +28,8 @@ public struct TablePath {
         case subscribers
         /// `/{t}/publish/{k}`
         case publish
+        /// `/{t}/append/{k}`
+        case append
         /// `/v1/kv/{k}`, `/v1/kv`, `/v1/subscribe/{k}` and `/v1/subscribe`: in the caller's own
         /// space.
         case ownKey, ownKeys, ownStream
@@ -188,6 +190,7 @@ public struct TablePath {
         }
         if second.equals("key") { return TablePath(.key, first, third) }
         if second.equals("publish") { return TablePath(.publish, first, third) }
+        if second.equals("append") { return TablePath(.append, first, third) }
         if second.equals("subscribe") { return TablePath(.subscribe, first, third) }
         if second.equals("subscribers") { return TablePath(.subscribers, first, third) }
         return unsafe TablePath(kind: .none)

@@ -1,6 +1,6 @@
 extension Parameter {
     static let ofStreams = [
-        initial, lastEventID, accessToken, raw, event, hold, linger, datastar,
+        initial, lastEventID, accessToken, from, raw, event, hold, linger, datastar,
     ]
 
     private static let raw = Parameter(
@@ -25,6 +25,14 @@ extension Parameter {
     private static let datastar = Parameter(
         name: "datastar", place: .query, text: "Ignored. Datastar adds it to every request.",
         schema: #"{"type":"string"}"#)
+    private static let from = Parameter(
+        name: "from", place: .query,
+        text:
+            "Where to begin in a [log](logs.md) that is named by key: `start`, `end` (the default), `-20` for "
+            + "the last 20 entries, or an offset. `table/key:start` is for one log of several.",
+        schema:
+            #"{"type":"string","pattern":"^(start|end|-[0-9]{1,4}|[0-9]{16}_[0-9]{16}|.+/.+:.+)$"}"#
+    )
 
     fileprivate static let initial = Parameter(
         name: "initial", place: .query,

@@ -5,7 +5,7 @@
 public enum Paths {
     public static let all: [PathDescription] = [
         record, defaultRecord, store, keys, count, home, keyStream, tableStream, stream, listeners,
-        publish, socket, table, tables, ownRecord, ownKeys, ownStream, ownStreams, usage,
+        publish, append, socket, table, tables, ownRecord, ownKeys, ownStream, ownStreams, usage,
         usageStats,
         login, signup, session, renewal, apiKeys, apiKey, users, oneUser, health, ready, metrics,
         stats, membership, connections, connection,
@@ -117,7 +117,7 @@ extension Paths {
             Operation(
                 method: "GET", name: "getRecord", title: "Read a record",
                 text: "A version counts the changes of its key. `HEAD` answers without the body.",
-                access: .readers, parameters: [.table, .key, .unchanged],
+                access: .readers, parameters: [.table, .key, .place, .unchanged],
                 replies: [
                     .record(200, "The record."), Reply(status: 304, text: "It has not changed."),
                     .badRequest, .notReadable, .notFound,

@@ -37,6 +37,9 @@ extension Store {
             _ = feed.recent.passOver()
             return
         }
+        if change.record.kind == .log, change.kind == .updated {
+            return recordEntries(of: change, hash, interest)
+        }
         var text = eventText(change)
         let spliced = keyspace.spliced
         if change.kind == .updated, change.position == spliced.position,

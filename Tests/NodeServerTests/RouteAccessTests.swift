@@ -18,6 +18,7 @@ import Wire
         let path = "\(route.row.path)"
         return switch route {
         case .record: ("/default/key/hers", [])
+        case .append: ("/default/append/hers", [])
         case .keys: ("/default/keys", [])
         case .records: ("/default/store", [])
         case .count: ("/default/count", [])

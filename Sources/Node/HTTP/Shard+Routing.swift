@@ -41,6 +41,7 @@ extension Shard {
             let route: Route = unsafe path.key.count > 0 ? .subscribeKey : .subscribeTable
             serve(route, line, request, shape, path)
         case .subscribers: serve(.subscribers, line, request, shape, path)
+        case .append: serve(.append, line, request, shape, path)
         case .ownKey: serve(.ownRecord, line, request, shape, path)
         case .publish: serve(.publish, line, request, shape, path)
         case .ownKeys: serve(.ownKeys, line, request, shape, path)
@@ -83,6 +84,7 @@ extension Shard {
         if case .admin = operation.access, !isAdmin(line, request, shape) { return }
         switch route {
         case .record: routeKey(line, request, shape, path)
+        case .append: routeAppend(line, request, shape, path)
         case .count: routePrefix(line, request, shape, path)
         case .keys, .records:
             let kind: ManyKeysRequest.Kind = route == .keys ? .read : .store
@@ -244,6 +246,7 @@ extension Shard {
         let route: Route? =
             switch path.kind {
             case .key: .record
+            case .append: .append
             case .keys: .keys
             case .store: .records
             case .publish: .publish

@@ -33,6 +33,7 @@ extension Message {
         var hash: UInt64
         /// For a replay: the last change that the client has received.
         var seq: UInt64
+        var log: OfLog?
     }
 
     /// An `EventPage`, which travels as a pointer.

@@ -80,6 +80,14 @@ import Wire
         var isForgotten = false
         /// The page answers a request for one stale key, whose events the subscriber has missed.
         var isOfKey = false
+        /// The request was for the entries of a log.
+        var wantsEntries = false
+        /// The page is not sent: the request waits for the writes of other nodes.
+        var awaitsWrites = false
+        /// The stream ends after this page.
+        var endsStream = false
+        /// Where the reader of a log stands after this page; nil if the key holds no log.
+        var logEnd: LogOffset? = nil
         var entryCount: UInt32 = 0
         var lastKeyCount: UInt32 = 0
         /// The shard's last change when the page was made.
@@ -111,7 +119,10 @@ import Wire
         unsafe memory = .allocate(byteCount: capacity, alignment: 8)
     }
 
-    var isFull: Bool { count + longCount >= Self.bytesMax }
+    var isFull: Bool { !hasRoom(besides: 0) }
+
+    /// `bytes` is what the stream will add to the page's events.
+    func hasRoom(besides bytes: Int) -> Bool { count + longCount + bytes < Self.bytesMax }
 
     /// Adds an entry; `write` writes exactly `textCount` bytes.
     mutating func add(
@@ -131,6 +142,22 @@ import Wire
             EntryHead(
                 seq: seq, keyCount: UInt32(key.count), textCount: 0, long: event.retained)
         ) { _ in }
+    }
+
+    /// Adds an event of a log, whose text has `count` bytes.
+    mutating func add(_ key: UnsafeRawBufferPointer, _ text: LogEventText, count: Int) {
+        unsafe add(key, seq: head.seq, textCount: LogMark.byteCount + count) {
+            text.mark.write(into: &$0)
+            text.write(into: &$0)
+        }
+    }
+
+    mutating func add(_ key: UnsafeRawBufferPointer, _ mark: LogMark, _ event: SharedBytes) {
+        longCount += event.count
+        let entry = unsafe EntryHead(
+            seq: head.seq, keyCount: UInt32(key.count), textCount: UInt32(LogMark.byteCount),
+            long: event.retained)
+        unsafe add(key, entry) { mark.write(into: &$0) }
     }
 
     private mutating func add(

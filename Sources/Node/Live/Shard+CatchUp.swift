@@ -119,7 +119,8 @@ extension Shard {
             asker: stream.pointee.credential.asker,
             isKey: topic.isKey, isOfKey: isOfKey, table: topic.table,
             byteCount: UInt32(topic.bytes.count),
-            afterCount: UInt32(after.count), hash: topic.hash, seq: seq)
+            afterCount: UInt32(after.count), hash: topic.hash, seq: seq,
+            log: wish(topic, missing, isOfKey: isOfKey, number))
         guard shard != self.number else {
             return unsafe answer(head, topic.bytes, after: after, from: shard)
         }
@@ -180,14 +181,15 @@ extension Shard {
         } else {
             guard state.isAsked, state.serial == head.serial else { return }
             unsafe stream.pointee.asked -= 1
-            if unsafe stream.pointee.flags.contains(.headWaits) {
+            if unsafe stream.pointee.flags.contains(.headWaits), !head.wantsEntries {
                 if head.isRefused { return refuseStream(number) }
                 unsafe subscription.pointee.state = state.checked.rawValue
                 sendHeadIfChecked(number)
                 return askNext(number)
             }
-            unsafe subscription.pointee.state = SubscriptionState.live.rawValue
-            unsafe stream.pointee.pending -= 1
+            let next = head.isLast ? SubscriptionState.live : SubscriptionState(waitingFor: .stale)
+            unsafe subscription.pointee.state = next.rawValue
+            if head.isLast { unsafe stream.pointee.pending -= 1 }
         }
         if head.isRefused,
             case .webSocket(let session) = transport.line(head.connection)
@@ -201,13 +203,18 @@ extension Shard {
         let isCurrent = unsafe stream.pointee.pending == 0
         if !single { unsafe recordPosition(stream, head.from, head.seq) }
 
+        let isOfLog = unsafe head.wantsEntries && applyEntries(memory, head, number)
+        if isOfLog, head.endsStream { return }
+
         var left = head.entryCount
-        while let entry = entries.next() {
+        while !isOfLog, let entry = entries.next() {
             left -= 1
             // With one topic on one shard, the client can resume after any of the missed changes.
             if single { unsafe recordPosition(stream, head.from, entry.seq) }
             let withID = single || isCurrent && left == 0
-            if let long = unsafe entry.long {
+            if let mark = unsafe LogMark(in: entry.text) {
+                replay(mark, entry, to: head.subscription, number, withID: withID)
+            } else if let long = unsafe entry.long {
                 unsafe sendEvent(number, SharedBytes.at(long), withID: withID)
             } else if left == 0, !withID {
                 unsafe sendEvent(unended: entry.text, number)
@@ -223,7 +230,7 @@ extension Shard {
             let isAwaited = unsafe !stream.pointee.flags.isDisjoint(with: [
                 .skipsInitial, .isUnended,
             ])
-            if isAwaited, head.entryCount == 0 || single { sendID(number) }
+            if isAwaited, !isOfLog, head.entryCount == 0 || single { sendID(number) }
         }
         askNext(number)
     }
@@ -251,8 +258,9 @@ extension Shard {
         while entries.next() != nil {}
         let last = unsafe Array(entries.lastKey(head.lastKeyCount))
         if catchUp.missing == .stale {
-            catchUp.stale[last] = nil
-            catchUp.staleBytes -= last.count
+            // A log may take several pages.
+            catchUp.stale[last] = head.isLast ? nil : 0
+            if head.isLast { catchUp.staleBytes -= last.count }
             return
         }
         let from = Int(head.from)

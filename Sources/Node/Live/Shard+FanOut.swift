@@ -132,6 +132,7 @@ extension Shard {
         let everybody = unsafe store.reading(frame.pointee.table, .nobody)
         live.subscribers.currentIsForAll = unsafe everybody.covers(
             FramePool.key(frame), of: frame.pointee.owner)
+        let isOfLog = unsafe LogMark(in: FramePool.text(frame)) != nil
         while budget > 0 {
             while live.subscribers.nextListener == TopicIndex.none {
                 live.subscribers.matchedAt += 1
@@ -147,7 +148,11 @@ extension Shard {
             let listener = live.subscribers.nextListener
             live.subscribers.nextListener = live.subscribers.topics.subscription(after: listener)
             budget -= 1
-            unsafe deliver(frame, to: listener)
+            if isOfLog {
+                unsafe deliverEntry(frame, to: listener)
+            } else {
+                unsafe deliver(frame, to: listener)
+            }
         }
     }
 
@@ -185,15 +190,7 @@ extension Shard {
         {
             return unsafe skip(frame, stream)
         }
-        guard unsafe !stream.pointee.flags.contains(.ended),
-            unsafe transport.line(stream.pointee.connection).state == .open
-        else { return }
-        if !live.subscribers.currentIsForAll {
-            let access = unsafe store.reading(frame.pointee.table, stream.pointee.credential.asker)
-            guard unsafe access.covers(FramePool.key(frame), of: frame.pointee.owner) else {
-                return
-            }
-        }
+        guard unsafe mayReceive(stream, frame) else { return }
         if !state.isLive {
             guard unsafe wants(listener, state, frame) else { return }
         }
@@ -201,20 +198,32 @@ extension Shard {
         let count = unsafe Int(frame.pointee.dataEnd &- frame.pointee.chunkStart) + 2
         // An event without text says that the key's record has to be asked for.
         if unsafe !FramePool.text(frame).isEmpty, unsafe canHold(stream, count) {
+            if unsafe stream.pointee.flags.contains(.followsLogs) {
+                guard unsafe leaveLog(frame, to: listener, number) else { return }
+            }
             unsafe push(frame, to: number)
         } else {
             unsafe markStale(frame, to: listener, number)
-            // Stale keys are requested when a send completes. An empty stream has no send in
-            // flight, so schedule a flush.
-            if unsafe stream.pointee.heldBytes == 0 {
-                unsafe makeDirty(transport.line(stream.pointee.connection))
-            }
         }
+    }
+
+    /// Whether the stream is open, and its client may see the event that is being delivered.
+    @inline(__always)
+    mutating func mayReceive(
+        _ stream: UnsafeMutablePointer<Subscriber>, _ frame: UnsafeMutablePointer<Frame>
+    ) -> Bool {
+        guard unsafe !stream.pointee.flags.contains(.ended),
+            unsafe transport.line(stream.pointee.connection).state == .open
+        else { return false }
+        if live.subscribers.currentIsForAll { return true }
+        let access = unsafe store.reading(frame.pointee.table, stream.pointee.credential.asker)
+        return unsafe access.covers(FramePool.key(frame), of: frame.pointee.owner)
     }
 
     /// False if the stream has already received the event through another topic. Otherwise marks
     /// the event as received.
-    private mutating func isNew(
+    @inline(__always)
+    mutating func isNew(
         _ stream: UnsafeMutablePointer<Subscriber>, _ frame: UnsafeMutablePointer<Frame>
     ) -> Bool {
         let seq = unsafe frame.pointee.seq
@@ -238,7 +247,7 @@ extension Shard {
     }
 
     /// Whether a subscription that is not live yet gets an event.
-    private mutating func wants(
+    mutating func wants(
         _ listener: UInt32, _ state: SubscriptionState, _ frame: UnsafeMutablePointer<Frame>
     ) -> Bool {
         let subscription = unsafe live.subscribers.topics.subscription(listener)
@@ -298,7 +307,17 @@ extension Shard {
                 guard later >= 0, case .event(let newer) = live.subscribers.queue[later],
                     unsafe Self.isSameKey(frame, newer)
                 else { continue }
-                unsafe newer.pointee.skipped &+= 1 &+ frame.pointee.skipped
+                let first = unsafe LogMark(in: FramePool.text(frame))
+                guard unsafe (first == nil) == (LogMark(in: FramePool.text(newer)) == nil) else {
+                    continue
+                }
+                if let first {
+                    // Entries are never left out. Their readers take them from the log in one step.
+                    unsafe UnsafeMutableRawBufferPointer(mutating: FramePool.text(newer))
+                        .storeBytes(of: LogMark(.wake, at: first.before), as: LogMark.self)
+                } else {
+                    unsafe newer.pointee.skipped &+= 1 &+ frame.pointee.skipped
+                }
                 unsafe newer.pointee.queuedMs = unsafe frame.pointee.queuedMs
                 unsafe latest[slot] = Int32(later)
                 live.subscribers.queue[place] = .removed

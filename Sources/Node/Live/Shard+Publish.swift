@@ -225,7 +225,14 @@ extension Shard {
         store.learn(ask.table)
         var last = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let hasRoom: Bool
+        page.head.wantsEntries = ask.log != nil
+        let entries = ask.log.map { addEntries(topic, ask, $0, &page) } ?? .noLog
+        if page.head.awaitsWrites {
+            page.drop()
+            return unsafe answerAfterWrites(ask, Array(bytes), from: shard)
+        }
         switch ask.missing {
+        case _ where entries != .noLog: hasRoom = entries == .done
         case .fromNow where !ask.isKey: hasRoom = true
         case .fromNow: hasRoom = addRecord(topic, ask, &page)
         case _ where !clientMemory.hasRoom(EventPage.bytesMax):
@@ -271,13 +278,7 @@ extension Shard {
     ) -> Bool {
         let key = unsafe Key(topic.table, topic.bytes, hash: topic.hash)
         guard let record = store.keyspace.get(key, at: turn.wallMs) else {
-            guard ask.missing == .stale else { return true }
-            let name = unsafe store.tableName(topic.table)
-            let version = store.keyspace.tombstoneVersion(of: key) ?? 0
-            let text = unsafe EventText(gone: topic.bytes, table: name, version: version)
-            unsafe page.add(
-                topic.bytes, seq: page.head.seq, textCount: text.byteCount
-            ) { text.write(into: &$0) }
+            if ask.missing == .stale { addAbsence(of: topic, &page) }
             return true
         }
         let access = store.reading(topic.table, ask.asker)
@@ -289,6 +290,16 @@ extension Shard {
         }
         guard ask.missing != .fromNow else { return true }
         return add(record, of: topic.table, isInitial: ask.missing == .records, &page)
+    }
+
+    mutating func addAbsence(of topic: Topic, _ page: inout EventPage) {
+        let key = unsafe Key(topic.table, topic.bytes, hash: topic.hash)
+        let name = unsafe store.tableName(topic.table)
+        let version = store.keyspace.tombstoneVersion(of: key) ?? 0
+        let text = unsafe EventText(gone: topic.bytes, table: name, version: version)
+        unsafe page.add(topic.bytes, seq: page.head.seq, textCount: text.byteCount) {
+            text.write(into: &$0)
+        }
     }
 
     private mutating func add(

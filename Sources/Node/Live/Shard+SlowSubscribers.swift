@@ -8,10 +8,23 @@ extension Shard {
         _ frame: UnsafeMutablePointer<Frame>, to listener: UInt32, _ number: UInt32
     ) {
         let stream = unsafe live.subscribers.slots.place(number)
-        let subscription = unsafe live.subscribers.topics.subscription(listener)
         unsafe stream.pointee.skipped &+= 1 &+ frame.pointee.skipped
         unsafe stream.pointee.flags.insert(.lagging)
         metrics.counters.eventsConflated &+= 1
+        unsafe requestLater(frame, to: listener, number)
+    }
+
+    /// Makes the event's key stale: the stream asks for it when it has room.
+    mutating func requestLater(
+        _ frame: UnsafeMutablePointer<Frame>, to listener: UInt32, _ number: UInt32
+    ) {
+        let stream = unsafe live.subscribers.slots.place(number)
+        let subscription = unsafe live.subscribers.topics.subscription(listener)
+        // Stale keys are requested when a send completes. An empty stream has no send in flight,
+        // so schedule a flush.
+        if unsafe stream.pointee.heldBytes == 0 {
+            unsafe makeDirty(transport.line(stream.pointee.connection))
+        }
         // A message that is not stored is lost, and leaves the record as the client knows it.
         if unsafe PublishedText.isMessage(FramePool.text(frame)) { return }
         unsafe stream.pointee.flags.remove(.isCurrent)
@@ -42,7 +55,7 @@ extension Shard {
     /// Restarts a stream from the present state, and notifies its client.
     mutating func restart(_ number: UInt32) {
         let stream = unsafe live.subscribers.slots.place(number)
-        metrics.counters.streamsReset &+= 1
+        unsafe stream.pointee.logs?.places.removeAll { !$0.isNamed }
         var listener = unsafe stream.pointee.firstSubscription
         var count: UInt16 = 0
         while listener != TopicIndex.none {
@@ -60,6 +73,9 @@ extension Shard {
         unsafe stream.pointee.asked = 0
         unsafe stream.pointee.skipped = 0
         unsafe stream.pointee.flags.subtract([.lagging, .isCurrent])
+        // Logs that are named by key go on from their offsets.
+        guard unsafe stream.pointee.logs?.places.count != Int(count) else { return }
+        metrics.counters.streamsReset &+= 1
         sendControl(number, "reset")
     }
 }

@@ -69,11 +69,6 @@ extension Shard {
             unsafe query.accessToken?.withUnsafeBytes {
                 unsafe credential(line, request, token: $0)
             } ?? credential(line, request, token: nil)
-        if let text = query.lastID {
-            let parsed = unsafe text.withUnsafeBytes { unsafe EventID.parse($0.bytes) }
-            listener.lastID = parsed
-            listener.hasForeignID = parsed == nil
-        }
         var own: TableNumber?
         if isOwn {
             let asker = listener.credential.asker
@@ -114,8 +109,12 @@ extension Shard {
                     listener.mustAsk = true
                 }
             }
-            wanted.append(Wanted(table: table, isKey: topic.isKey, bytes: topic.bytes))
+            wanted.append(
+                Wanted(
+                    table: table, isKey: topic.isKey, bytes: topic.bytes,
+                    from: query.from(of: topic)))
         }
+        if let id = query.lastID { resume(&wanted, &listener, from: id) }
         if isOwn { countUse(by: listener.credential.asker, isServed: true) }
         return (wanted, listener)
     }

@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Buffers
 import Keyspace
@@ -73,9 +74,7 @@ extension Shard {
         if unsafe stream.pointee.format == .webSocket {
             return unsafe pushMessage(frame, to: number)
         }
-        let isShared =
-            unsafe stream.pointee.flags.intersection([.isCurrent, .hasForm]) == .isCurrent
-            && stream.pointee.positions == nil
+        let isShared = unsafe stream.pointee.sharesIDs
         if isShared {
             if unsafe stream.pointee.format == .chunked {
                 return unsafe add(
@@ -91,7 +90,9 @@ extension Shard {
                 number, FramePool.text(frame), withID: withID, skipped: skipped, of: frame)
         }
         guard data.count > Self.copiedDataMax else {
-            return sendEvent(number, capacity: data.count + idRoom() + EventStream.laggedBytesMax) {
+            return sendEvent(
+                number, capacity: data.count + idRoom(number) + EventStream.laggedBytesMax
+            ) {
                 shard, writer in
                 if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
                 if withID { shard.writeIDLine(number, into: &writer) }
@@ -100,7 +101,7 @@ extension Shard {
         }
         // The id line is written for this stream alone. The data is shared with other streams.
         sendEvent(
-            number, capacity: idRoom() + EventStream.laggedBytesMax, chunkBeyond: data.count
+            number, capacity: idRoom(number) + EventStream.laggedBytesMax, chunkBeyond: data.count
         ) { shard, writer in
             if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
             if withID { shard.writeIDLine(number, into: &writer) }
@@ -148,7 +149,7 @@ extension Shard {
             return unsafe sendInForm(number, text, withID: withID, skipped: skipped)
         }
         let capacity =
-            text.count + idRoom() + EventStream.dataOverhead + EventStream.laggedBytesMax
+            text.count + idRoom(number) + EventStream.dataOverhead + EventStream.laggedBytesMax
         if unsafe live.subscribers.slots.place(number).pointee.format == .webSocket {
             if skipped > 0 { sendLagged(number, UInt64(skipped)) }
             return unsafe sendMessage(number, text, withID: withID)
@@ -179,7 +180,7 @@ extension Shard {
             unsafe sendMessage(number, frame, LongEvent.json(count), withID: withID)
         } else {
             let data = LongEvent.data(count, isChunk: false)
-            sendEvent(number, capacity: idRoom(), chunkBeyond: data.count) { shard, writer in
+            sendEvent(number, capacity: idRoom(number), chunkBeyond: data.count) { shard, writer in
                 if withID { shard.writeIDLine(number, into: &writer) }
             }
             let sent = LongEvent.data(count, isChunk: format == .chunked)
@@ -232,7 +233,7 @@ extension Shard {
     mutating func sendID(_ number: UInt32) {
         if unsafe live.subscribers.slots.place(number).pointee.format == .webSocket { return }
         unsafe live.subscribers.slots.place(number).pointee.flags.remove(.isUnended)
-        sendEvent(number, capacity: idRoom() + 1) { shard, writer in
+        sendEvent(number, capacity: idRoom(number) + 1) { shard, writer in
             shard.writeIDLine(number, into: &writer)
             writer.write(byte: 0x0A)
         }
@@ -253,11 +254,12 @@ extension Shard {
 
     // MARK: Ids
 
-    mutating func idRoom() -> Int {
+    mutating func idRoom(_ number: UInt32) -> Int {
         unsafe EventStream.idOverhead + EventID.bytesMax(positions: state.pointee.shardCount)
+            + live.subscribers.slots.place(number).pointee.logsInID * LogPlaces.bytesPerLog
     }
 
-    private mutating func writeIDLine(_ number: UInt32, into writer: inout ByteWriter) {
+    mutating func writeIDLine(_ number: UInt32, into writer: inout ByteWriter) {
         writer.write("id: ")
         writeID(number, into: &writer)
         writer.write(byte: 0x0A)
@@ -265,6 +267,12 @@ extension Shard {
 
     mutating func writeID(_ number: UInt32, into writer: inout ByteWriter) {
         let stream = unsafe live.subscribers.slots.place(number)
+        let logs = unsafe stream.pointee.logsInID
+        defer { if logs > 0 { unsafe stream.pointee.logs?.writeID(into: &writer) } }
+        // Logs need no position in the feed, and other topics have none while they catch up.
+        if logs > 0, unsafe logs == stream.pointee.subscriptionCount || stream.pointee.pending > 0 {
+            return
+        }
         EventID.write(origin: live.subscribers.origin, into: &writer)
         guard let positions = unsafe stream.pointee.positions else {
             unsafe EventID.write(
@@ -284,8 +292,7 @@ extension Shard {
         _ frame: UnsafeMutablePointer<Frame>, to number: UInt32
     ) {
         let stream = unsafe live.subscribers.slots.place(number)
-        let isShared =
-            unsafe stream.pointee.flags.contains(.isCurrent) && stream.pointee.positions == nil
+        let isShared = unsafe stream.pointee.sharesIDs
         if unsafe frame.pointee.skipped > 0 {
             unsafe sendLagged(number, UInt64(frame.pointee.skipped))
         }
@@ -325,7 +332,9 @@ extension Shard {
     ) {
         // The id comes after the brace at the beginning of the text.
         let start = withID ? json.lowerBound + 1 : json.lowerBound
-        let head = unsafe makeMessage(capacity: idRoom() + 16, beyond: json.upperBound - start) {
+        let head = unsafe makeMessage(
+            capacity: idRoom(number) + 16, beyond: json.upperBound - start
+        ) {
             shard, writer in
             guard withID else { return }
             writer.write("{\"id\":\"")
@@ -341,7 +350,7 @@ extension Shard {
     private mutating func makeMessage(
         _ text: UnsafeRawBufferPointer, withIDOf number: UInt32
     ) -> UnsafeMutablePointer<Frame> {
-        unsafe makeMessage(capacity: text.count + idRoom() + 16) { shard, writer in
+        unsafe makeMessage(capacity: text.count + idRoom(number) + 16) { shard, writer in
             writer.write("{\"id\":\"")
             shard.writeID(number, into: &writer)
             writer.write("\",")

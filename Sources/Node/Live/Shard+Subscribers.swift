@@ -24,6 +24,8 @@ extension Shard {
         let table: TableNumber
         let isKey: Bool
         let bytes: [UInt8]
+        /// Where to begin if the key holds a log; nil if the client does not say.
+        var from: LogFrom? = nil
     }
 
     /// The credential and options of a subscribing client.
@@ -42,6 +44,7 @@ extension Shard {
         /// The client's network, whose share of the shard's subscriptions is charged: see
         /// `IPAddress.network`.
         var network: UInt64 = 0
+        var dialect = LogDialect.events
     }
 
     // MARK: Opening
@@ -62,7 +65,7 @@ extension Shard {
             let number = unsafe live.subscribers.slots.take(
                 Subscriber(
                     connection: line.number, serial: live.subscribers.nextStreamSerial(),
-                    format: format,
+                    format: format, mayGrow: mayGrow,
                     flags: flags, shard: shard, credential: listener.credential,
                     network: listener.network))
         else { return false }
@@ -77,7 +80,10 @@ extension Shard {
         line.stream = .events(number)
         metrics.counters.streamsOpened &+= 1
         metrics.counters.streamsOpen &+= 1
-        limitSendBuffer(line)
+        if listener.dialect != .poll { limitSendBuffer(line) }
+        if listener.dialect != .events {
+            unsafe stream.pointee.makeLogs().dialect = listener.dialect
+        }
         if !listener.form.isUsual { setForm(listener.form, of: number) }
 
         let resume = resumption(number, listener)
@@ -147,7 +153,8 @@ extension Shard {
     mutating func listen(
         _ number: UInt32, _ wanted: Wanted, _ resume: [EventID.Position]?, skipsInitial: Bool
     ) -> Bool {
-        unsafe wanted.bytes.withUnsafeBytes { bytes in
+        let resume = wanted.from == nil ? resume : nil
+        return unsafe wanted.bytes.withUnsafeBytes { bytes in
             let topic = unsafe Topic(
                 wanted.table, isKey: wanted.isKey, bytes, store.keyspace.hashing)
             let stream = unsafe live.subscribers.slots.place(number)
@@ -193,6 +200,7 @@ extension Shard {
                 }
                 unsafe catchUp.attach(to: subscription)
             }
+            if let from = wanted.from { follow(topic, from: from, number) }
             informOwners(of: listener, topic, begins: true, isLast: false)
             return true
         }
@@ -312,7 +320,9 @@ extension Shard {
     /// Sends the reply's head once the read access to all keys is confirmed.
     mutating func sendHeadIfChecked(_ number: UInt32) {
         let stream = unsafe live.subscribers.slots.place(number)
-        guard unsafe stream.pointee.flags.contains(.headWaits) else { return }
+        guard unsafe stream.pointee.flags.contains(.headWaits),
+            unsafe stream.pointee.logs?.dialect != .poll
+        else { return }
         guard holds(of: number).allSatisfy({ $0.request == nil }) else { return }
         var listener = unsafe stream.pointee.firstSubscription
         while listener != TopicIndex.none, live.subscribers.topics.topic(of: listener).isKey {
@@ -381,6 +391,7 @@ extension Shard {
         }
         let stream = unsafe live.subscribers.slots.place(number)
         if unsafe stream.pointee.flags.contains(.ended) { return close(line) }
+        if unsafe stream.pointee.beatMs <= turn.nowMs, endPoll(line, number) { return }
         if unsafe stream.pointee.flags.contains(.needsToken) {
             let endsAtMs = unsafe stream.pointee.credential.endsAtMs
             if endsAtMs <= turn.wallMs { return expireStream(line, number) }
@@ -410,6 +421,7 @@ extension Shard {
         guard case .events(let number) = line.stream else {
             return
         }
+        if endPoll(line, number) { return }
         if case .webSocket(let session) = line.session {
             return unsafe goesAway
                 ? sendGoodbye(to: line, session)
@@ -453,6 +465,7 @@ extension Shard {
         releasePieces(number)
         if unsafe stream.pointee.flags.contains(.hasForm) { setForm(nil, of: number) }
         unsafe stream.pointee.positions?.deallocate()
+        unsafe stream.pointee.followed.take()?.release()
         live.subscribers.slots.give(number)
         line.stream = .none
         if line.phase == .streaming { line.phase = .head }
@@ -465,6 +478,7 @@ extension Shard {
         if unsafe stream.pointee.flags.contains(.holdsKeys) {
             releaseHolds(of: number) { _ in true }
         }
+        unsafe stream.pointee.logs?.places = []
         var listener = unsafe stream.pointee.firstSubscription
         while listener != TopicIndex.none {
             let subscription = unsafe live.subscribers.topics.subscription(listener)

@@ -41,6 +41,8 @@ import Keyspace
         /// The stream has received all records that existed when it subscribed. Events from now on
         /// carry an id.
         static let isCurrent = Flags(rawValue: 1 << 7)
+        /// The stream has `FollowedLogs`.
+        static let followsLogs = Flags(rawValue: 1 << 11)
     }
 
     static let spansShards = UInt16.max
@@ -50,6 +52,8 @@ import Keyspace
     var format: Format
     /// With `crossOrigin`: see `ReplyShape.origin`.
     var origin: UInt8 = 0
+    /// The client adds and removes topics, so it keeps the offsets of its logs itself.
+    var mayGrow = false
     var flags: Flags
     /// The one shard that all of its topics are on, or `spansShards`.
     var shard: UInt16
@@ -74,6 +78,13 @@ import Keyspace
     var seq: UInt64 = 0
     /// The last change received from each shard, if the topics are on several.
     var positions: UnsafeMutablePointer<UInt64>? = nil
+    var followed: Unmanaged<FollowedLogs>? = nil
+
+    /// Whether the stream sends an event with the same id as other streams do.
+    var sharesIDs: Bool {
+        unsafe flags.intersection([.isCurrent, .hasForm, .followsLogs]) == .isCurrent
+            && positions == nil
+    }
 }
 
 extension Subscriber {

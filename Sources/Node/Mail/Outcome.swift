@@ -27,6 +27,10 @@ import Wire
         case made(UnsafeRawBufferPointer)
         /// `{"count":n}`.
         case count(Int)
+        /// `{"offset":O}`.
+        case offset(LogOffset)
+        /// The record of a log, with an offset as its last member.
+        case placed(Record, LogOffset)
         case error(StaticString)
         /// An error about invalid JSON: the position and the reason.
         case notJSON(Int, JSONFault)
@@ -87,6 +91,10 @@ import Wire
         case .made(let text): text.count
         case .text(let text): text.utf8CodeUnitCount
         case .count(let count): 10 + ByteWriter.decimalDigits(of: UInt64(count))
+        case .offset: 11 + LogOffset.quotedBytes
+        case .placed(let record, _):
+            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+                + 10 + LogOffset.quotedBytes
         case .error(let sentence): ErrorText.bodyCount(sentence)
         case .notJSON(let offset, let reason):
             ErrorText.notJSON(at: offset, reason).bodyCount
@@ -109,6 +117,17 @@ import Wire
         case .count(let count):
             writer.write("{\"count\":")
             writer.write(decimal: UInt64(count))
+            writer.write("}")
+        case .offset(let offset):
+            writer.write("{\"offset\":")
+            offset.writeQuoted(into: &writer)
+            writer.write("}")
+        case .placed(let record, let offset):
+            unsafe RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+            writer.rewind(to: writer.count - 1)
+            writer.write(",\"offset\":")
+            offset.writeQuoted(into: &writer)
             writer.write("}")
         case .error(let sentence): ErrorText.write(sentence, into: &writer)
         case .notJSON(let offset, let reason):

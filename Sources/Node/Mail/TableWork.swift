@@ -19,6 +19,8 @@ import Keyspace
         case listeners
         /// Adds counts to a user's usage history.
         case addUse
+        /// Adds an entry to a log.
+        case append
     }
 
     /// The format of the request's body and of the reply.
@@ -29,6 +31,8 @@ import Keyspace
         case value
         /// A user's history, as `/usage` shows it.
         case usageByHour, usageByDay, usageTotals
+        /// The record, with the offset in a log that `options` names.
+        case place
     }
 
     var kind: Kind
@@ -60,6 +64,16 @@ import Keyspace
         get { Int(ttlMs) }
         set { ttlMs = Int64(newValue) }
     }
+
+    /// What a request about a log asks for, in place of `ifNoneMatch`. An append always has
+    /// options, so it counts as a write that reads first.
+    var options: UnsafeRawBufferPointer? {
+        get { unsafe ifNoneMatch }
+        set { unsafe ifNoneMatch = unsafe newValue }
+    }
+
+    /// Whether the work may need more memory.
+    var grows: Bool { kind == .put || kind == .patch || kind == .append }
 
     /// Whether it is a write whose effect depends on the record that it finds.
     var readsFirst: Bool {

@@ -57,7 +57,7 @@ extension Shard {
             return unsafe sendRefusal(line, session, request.id, table, asker)
         }
         listener.skipsInitial = !request.initial
-        if let text = unsafe request.lastEventID {
+        if let text = unsafe request.lastEventID, request.from == nil {
             listener.lastID = unsafe EventID.parse(text.bytes)
             listener.hasForeignID = listener.lastID == nil
         }
@@ -124,7 +124,7 @@ extension Shard {
     private mutating func topics(of request: SocketRequest, in table: TableNumber) -> [Wanted] {
         switch request.topics {
         case .key(let key):
-            return unsafe [Wanted(table: table, isKey: true, bytes: Array(key))]
+            return unsafe [Wanted(table: table, isKey: true, bytes: Array(key), from: request.from)]
         case .prefix(let prefix):
             return unsafe [Wanted(table: table, isKey: false, bytes: Array(prefix))]
         case .keys(let raw):
@@ -138,7 +138,8 @@ extension Shard {
                     guard let key = unsafe names.next(into: &writer) else { return }
                     let bytes = unsafe Array(key)
                     guard seen.insert(bytes).inserted else { continue }
-                    topics.append(Wanted(table: table, isKey: true, bytes: bytes))
+                    topics.append(
+                        Wanted(table: table, isKey: true, bytes: bytes, from: request.from))
                 }
             }
             return topics
@@ -190,6 +191,7 @@ extension Shard {
             }
             unsafe subscription.pointee.state = SubscriptionState.live.rawValue
         }
+        unsafe stream.pointee.logs?.remove(live.subscribers.topics.topic(of: listener))
         endListening(listener)
     }
 

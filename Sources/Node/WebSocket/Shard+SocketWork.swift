@@ -76,12 +76,13 @@ extension Shard {
         case .hold: return unsafe hold(line, session, request)
         case .release: return releaseHold(line, request)
         case .get: break
-        case .put, .delete, .publish:
+        case .put, .delete, .publish, .append:
             if !asker.isSignedIn {
                 return unsafe sendError(
                     line, id: request.id, .unauthorized, session.pointee.tokenRefusal)
             }
             work.kind = request.operation == .delete ? .delete : .put
+            if request.operation == .append { work.kind = .append }
         }
         if unsafe request.value.count > store.limits.valueBytesMax {
             return unsafe sendError(
@@ -92,12 +93,12 @@ extension Shard {
         work.ttlMs = request.ttlMs
         unsafe work.ifMatch = unsafe request.ifMatch
         unsafe work.ifNoneMatch = unsafe request.ifNoneMatch
-        guard let table = unsafe store.table(request.table, for: asker, writes: work.kind == .put)
+        guard let table = unsafe store.table(request.table, for: asker, writes: work.grows)
         else {
-            if work.kind != .put, unsafe confirmsAbsence(line, session, request) { return }
+            if !work.grows, unsafe confirmsAbsence(line, session, request) { return }
             return unsafe sendSocketAnswer(
                 line, request.id,
-                work.kind == .put ? store.tableRefusal(request.table, asker) : .keyNotFound)
+                work.grows ? store.tableRefusal(request.table, asker) : .keyNotFound)
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
@@ -106,9 +107,11 @@ extension Shard {
         // A message is checked like a put, but the cluster has nothing to agree on.
         let isMessage = request.operation == .publish
         if isMessage { work.kind = .publish }
-        switch submit(
-            work, from: isMessage ? nil : line, ticket: { unsafe $0.ask(line, session, id) })
-        {
+        let submitted =
+            work.kind == .append
+            ? submit(work, request.appending, from: line) { unsafe $0.ask(line, session, id) }
+            : submit(work, from: isMessage ? nil : line) { unsafe $0.ask(line, session, id) }
+        switch submitted {
         case .done(let outcome):
             if outcome.position > 0 { line.revealedTurn = turn.number }
             unsafe sendSocketAnswer(line, id, outcome)

@@ -20,7 +20,8 @@ public enum RecordText {
     @usableFromInline static let timestampName: StaticString = ",\"timestamp\":"
     @usableFromInline static let ownerName: StaticString = ",\"owner\":"
     private static let expiryName: StaticString = ",\"expires_at\":"
-    private static let encoding: StaticString = ",\"encoding\":\"base64\""
+    static let encoding: StaticString = ",\"encoding\":\"base64\""
+    private static let logType: StaticString = ",\"type\":\"log\""
     private static let null: StaticString = "null"
 
     /// The size of the fixed text of every record: four member names and the closing brace.
@@ -53,7 +54,7 @@ public enum RecordText {
         _ record: Record, owner: UnsafeRawBufferPointer, _ detail: Detail = .whole,
         into writer: inout ByteWriter
     ) {
-        var isEncoded = false
+        var hasLabel = false
         if detail != .whole {
             // The other members are unchanged, except that the opening brace replaces the first
             // comma.
@@ -62,7 +63,7 @@ public enum RecordText {
             writer.write(versionNameAlone)
         } else {
             writer.write(valueName)
-            isEncoded = writeValue(record, into: &writer)
+            hasLabel = writeValue(record, into: &writer)
             writer.write(versionName)
         }
         writer.write(decimal: record.version)
@@ -79,7 +80,7 @@ public enum RecordText {
             writer.write(expiryName)
             writer.write(decimal: Int(expiresAt))
         }
-        if isEncoded { writer.write(encoding) }
+        if hasLabel { writer.write(label(of: record)) }
         writer.write(byte: 0x7D)
     }
 
@@ -142,13 +143,18 @@ public enum RecordText {
 
     public static func write(valueOf record: Record, into writer: inout ByteWriter) {
         if record.kind.isString { return unsafe writer.write(record.value) }
-        // The size of a binary list includes the `encoding` member, which is not written here.
+        // The size of the value includes its label, which is not written here.
         // Spaces fill the gap.
         guard writeValue(record, into: &writer) else { return }
-        for _ in 0..<encoding.utf8CodeUnitCount { writer.write(byte: 0x20) }
+        for _ in 0..<label(of: record).utf8CodeUnitCount { writer.write(byte: 0x20) }
     }
 
-    /// The size of the value, with the member `encoding` if it needs one.
+    /// The member that says how to read a value that is not plain JSON.
+    private static func label(of record: Record) -> StaticString {
+        record.kind == .log ? logType : encoding
+    }
+
+    /// The size of the value, with its label if it needs one.
     @inline(__always)
     private static func valueCount(_ record: Record) -> Int {
         switch record.kind {
@@ -156,7 +162,7 @@ public enum RecordText {
         case .bytes: unsafe bytesCount(record.value)
         case .list: unsafe listCount(record.value)
         case .hash, .set, .sortedSet: unsafe membersCount(record.value)
-        case .log: logText(record).utf8.count
+        case .log: logText(record).utf8.count + logType.utf8CodeUnitCount
         }
     }
 
@@ -167,12 +173,12 @@ public enum RecordText {
     }
 
     @inline(never)
-    private static func bytesCount(_ bytes: UnsafeRawBufferPointer) -> Int {
+    static func bytesCount(_ bytes: UnsafeRawBufferPointer) -> Int {
         if unsafe UTF8Text.isValid(bytes) { return unsafe JSONString.encodedCount(bytes) }
         return Base64.encodedCount(bytes.count, .standard) + 2 + encoding.utf8CodeUnitCount
     }
 
-    /// Returns whether the value was written in base64.
+    /// Returns whether the value needs its label.
     @inline(__always)
     private static func writeValue(_ record: Record, into writer: inout ByteWriter) -> Bool {
         switch record.kind {
@@ -180,13 +186,15 @@ public enum RecordText {
         case .bytes: return unsafe writeBytes(record.value, into: &writer)
         case .list: return unsafe writeList(record.value, into: &writer)
         case .hash, .set, .sortedSet: return unsafe MembersText.write(record.value, into: &writer)
-        case .log: writeLog(record, into: &writer)
+        case .log:
+            writeLog(record, into: &writer)
+            return true
         }
         return false
     }
 
     @inline(never)
-    private static func writeBytes(
+    static func writeBytes(
         _ bytes: UnsafeRawBufferPointer, into writer: inout ByteWriter
     ) -> Bool {
         if unsafe UTF8Text.isValid(bytes) {
@@ -209,8 +217,12 @@ public enum RecordText {
     @inline(never)
     private static func logText(_ record: Record) -> String {
         let log = Log(record)
+        let limits = [
+            ("keep", log.retention.count), ("keep_bytes", log.retention.bytes),
+            ("keep_for_ms", Int(log.retention.ageMs)),
+        ].filter { $1 > 0 }.map { #","\#($0)":\#($1)"# }
         return #"{"count":\#(log.count),"bytes":\#(log.bytes),"first":"\#(log.start.text)","#
-            + #""last":"\#(log.end.text)","closed":\#(log.isClosed)}"#
+            + #""last":"\#(log.end.text)","closed":\#(log.isClosed)\#(limits.joined())}"#
     }
 
     @inline(never)

@@ -13,7 +13,7 @@ extension Shard {
         guard identify(request, &work) else {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
-        if let refusal = prepare(&work, request) {
+        if let refusal = prepareWrite(&work, request) {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
         guard let table = unsafe store.table(path.table, for: work.asker, writes: true) else {

@@ -86,10 +86,20 @@ extension Shard {
     }
 
     /// Checks the query and the body, which needs no record. Nil: both are valid.
-    mutating func prepare(
+    @inline(__always)
+    private mutating func prepare(
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, sentence: ErrorText)? {
-        guard work.kind == .put || work.kind == .patch else { return nil }
+        guard work.kind == .put || work.kind == .patch else {
+            return request.queryItems.isEmpty ? nil : preparePlace(&work, request)
+        }
+        return prepareWrite(&work, request)
+    }
+
+    @inline(__always)
+    mutating func prepareWrite(
+        _ work: inout TableWork, _ request: borrowing Request
+    ) -> (status: HTTPStatus, sentence: ErrorText)? {
         if let type = unsafe request.field(.contentType),
             unsafe !Request.isJSON(type.bytes, orPatch: work.kind == .patch)
         {
@@ -144,7 +154,7 @@ extension Shard {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         if work.kind == .get {
             return work.form.rawValue <= TableWork.Form.value.rawValue
-                ? read(work, key) : showUsage(work, key)
+                ? read(work, key) : work.form == .place ? place(work, key) : showUsage(work, key)
         }
         if work.kind == .listeners {
             if let refusal = readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
@@ -164,7 +174,7 @@ extension Shard {
         }
         let record = store.keyspace.get(key, at: turn.wallMs)
         if let refusal = refusal(work, record) { return refusal }
-        if store.isHeldBack(work.asker), work.kind == .put || work.kind == .patch, !work.isDraft {
+        if store.isHeldBack(work.asker), work.grows, !work.isDraft {
             var outcome = Outcome.error(
                 .serviceUnavailable,
                 "You write faster than snapshots shorten the journal: try again")
@@ -185,6 +195,7 @@ extension Shard {
         case .check: return Outcome(status: .ok, body: .none)
         case .get, .put, .listeners: break
         case .addUse: return addUse(work, command)
+        case .append: return appendOutcome(work, command, record)
         case .delete: command.kind = .delete
         case .patch:
             guard let record else { return .keyNotFound }
@@ -229,7 +240,7 @@ extension Shard {
 
     /// Why the client may not read the key; nil if it may.
     @inline(__always)
-    private mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+    mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
         let access = store.reading(work.table, work.asker)
         if access.reach == .all { return nil }
         let isOpen = record.map { access.covers($0) } ?? (unsafe access.admits(work.key))
@@ -282,7 +293,7 @@ extension Shard {
             }
             if !matches { return preconditionFailed(work, record) }
         }
-        if let field = unsafe work.ifNoneMatch {
+        if let field = unsafe work.ifNoneMatch, work.kind != .append {
             guard let matches = unsafe Self.matches(field, record, allowsWeak: true) else {
                 return Self.malformedTag
             }
@@ -302,7 +313,7 @@ extension Shard {
     }
 
     /// The reply contains the present record if the client may read it.
-    private mutating func preconditionFailed(_ work: TableWork, _ record: Record) -> Outcome {
+    mutating func preconditionFailed(_ work: TableWork, _ record: Record) -> Outcome {
         guard store.shows(record, to: work.asker) else {
             return .error(.preconditionFailed, "The record does not meet the precondition")
         }
@@ -357,14 +368,21 @@ extension Shard {
             return Outcome(
                 status: .ok, body: .text("{\"message\":\"Deleted locally\"}"),
                 position: reply.position)
-        case .missing: return .keyNotFound
-        case .notOwner:
-            return .error(.unauthorized, Self.notOwner)
-        case .conditionFailed:
-            guard let record = reply.record else {
-                return .error(.preconditionFailed, "There is no such record")
+        default:
+            guard reply.status == .conditionFailed, let record = reply.record else {
+                return outcome(refused: reply.status)
             }
             return .record(.preconditionFailed, record)
+        }
+    }
+
+    @inline(never)
+    mutating func outcome(refused status: Reply.Status) -> Outcome {
+        switch status {
+        case .created, .updated, .found, .deleted, .missing: return .keyNotFound
+        case .notOwner:
+            return .error(.unauthorized, Self.notOwner)
+        case .conditionFailed: return .error(.preconditionFailed, "There is no such record")
         case .outOfMemory: return .outOfMemory
         case .overQuota:
             return .error(

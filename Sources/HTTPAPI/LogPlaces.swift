@@ -1,0 +1,62 @@
+public import Keyspace
+public import Wire
+
+/// The part of an event id that resumes logs on any node: for each log `~`, a hash of its table and
+/// key, and the offset if the stream has one yet, as in `~5f2a91c0.1a2b3c4d5e6f7081.0`.
+///
+/// It follows the `EventID`, which a stream of logs alone leaves out.
+public struct LogPlaces: Equatable, Sendable {
+    /// The id of this many logs still fits a header field.
+    public static let countMax = 64
+    public static let bytesPerLog = 1 + 8 + 1 + 16 + 1 + 8
+
+    private var offsets: [UInt32: LogOffset?] = [:]
+
+    public init() {}
+
+    /// Splits an id. nil: the part with the logs is malformed.
+    public static func split(_ id: [UInt8]) -> (rest: [UInt8], places: LogPlaces)? {
+        let parts = id.split(separator: UInt8(ascii: "~"), omittingEmptySubsequences: false)
+        guard parts.count <= countMax + 1 else { return nil }
+        var places = LogPlaces()
+        for part in parts.dropFirst() {
+            let words = part.split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false)
+                .map { String(decoding: $0, as: UTF8.self) }
+            guard let name = UInt32(words[0], radix: 16) else { return nil }
+            var offset: LogOffset? = nil
+            if words.count > 1 {
+                guard words.count == 3, let stamp = UInt64(words[1], radix: 16),
+                    let ordinal = UInt32(words[2], radix: 16)
+                else { return nil }
+                offset = LogOffset(stamp: Stamp(rawValue: stamp), ordinal: ordinal)
+            }
+            places.offsets.updateValue(offset, forKey: name)
+        }
+        return (Array(parts[0]), places)
+    }
+
+    public func contains(_ name: UInt32) -> Bool { offsets[name] != nil }
+
+    public func offset(of name: UInt32) -> LogOffset? { offsets[name] ?? nil }
+
+    /// FNV-1a, which is the same on every node. If two logs of a stream share a name, one of them
+    /// gets an offset that it does not have, and a `reset`.
+    public static func name(table: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer) -> UInt32 {
+        var hash: UInt32 = 0x811C_9DC5
+        func add(_ byte: UInt8) { hash = (hash ^ UInt32(byte)) &* 0x0100_0193 }
+        unsafe table.forEach(add)
+        add(UInt8(ascii: "/"))
+        unsafe key.forEach(add)
+        return hash
+    }
+
+    public static func write(_ name: UInt32, _ offset: LogOffset?, into writer: inout ByteWriter) {
+        writer.write(byte: UInt8(ascii: "~"))
+        writer.write(hex: UInt64(name))
+        guard let offset else { return }
+        writer.write(byte: UInt8(ascii: "."))
+        writer.write(hex: offset.stamp.rawValue)
+        writer.write(byte: UInt8(ascii: "."))
+        writer.write(hex: UInt64(offset.ordinal))
+    }
+}
