@@ -1,3 +1,4 @@
+import Glibc
 import Accounts
 import HTTPAPI
 import Keyspace
@@ -89,6 +90,7 @@ extension Shard {
             wanted.name, wanted.terms, stream.pointee.credential.asker
         )
         let line = unsafe transport.line(stream.pointee.connection)
+        noticeSilence(of: line)
         live.holds[UInt64(number)] =
             holds(of: number) + [StreamHold(name: name, terms: terms, request: request)]
         runLater(on: shard(of: name)) { shard in
@@ -99,6 +101,15 @@ extension Shard {
                 }
             }
         }
+    }
+
+    /// A client of Server-Sent Events sends nothing, so only an unacknowledged heartbeat shows that
+    /// its network is gone. By default the kernel would try for a quarter of an hour.
+    private mutating func noticeSilence(of line: Line) {
+        var timeoutMs = UInt32(ShardSettings.sendStallMs)
+        unsafe setsockopt(
+            transport.fd(of: line), Int32(IPPROTO_TCP), TCP_USER_TIMEOUT, &timeoutMs,
+            socklen_t(MemoryLayout<UInt32>.size))
     }
 
     /// False: the stream has ended meanwhile, or has released the key.
