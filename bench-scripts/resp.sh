@@ -10,7 +10,7 @@
 #   bench-scripts/resp.sh
 #   PARTS=plain ROUNDS=5 bench-scripts/resp.sh
 #
-#   PARTS        of: plain everysec always others members memory small              (all)
+#   PARTS        of: plain everysec always others members streams memory small      (all)
 #                plain      GET and SET without persistence; needletail, which always has a log,
 #                           never syncs it
 #                everysec   SET with logs that are synced each second
@@ -19,8 +19,10 @@
 #                memory     what 100,000 records take
 #                members    HSET, HGET, SADD, SINTER, ZADD, ZRANGE, by redis-benchmark; judged by
 #                           processor time
+#                streams    XADD of 256 bytes, plain and with MAXLEN ~; judged by processor time
+#                           beside Valkey's, or else redis-server's
 #                small      what 100,000 hashes, sets and sorted sets of ten members take
-#   VALKEY       Valkey 9's server, which takes part in `members` and `small`       (valkey-server, if there)
+#   VALKEY       Valkey 9's server, which takes part in `members`, `streams`, `small` (valkey-server, if there)
 #   ROUNDS       runs of each                                                       (3)
 #   SECONDS_EACH of one run                                                         (3)
 #   SIZE         bytes of a value                                                   (348)
@@ -31,7 +33,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh
 
-PARTS=${PARTS:-plain everysec always others members memory small}
+PARTS=${PARTS:-plain everysec always others members streams memory small}
 VALKEY=${VALKEY:-$(command -v valkey-server || true)}
 ROUNDS=${ROUNDS:-3}
 SECONDS_EACH=${SECONDS_EACH:-3}
@@ -41,7 +43,7 @@ IO=${IO:-auto}
 records=100000
 (($# == 0)) || refuse "takes no arguments; its settings are in the environment, see its first lines"
 for part in $PARTS; do
-    [[ $part =~ ^(plain|everysec|always|others|members|memory|small)$ ]] || refuse "no part is called $part"
+    [[ $part =~ ^(plain|everysec|always|others|members|streams|memory|small)$ ]] || refuse "no part is called $part"
 done
 [[ $ROUNDS =~ ^[1-9][0-9]?$ && $SECONDS_EACH =~ ^[1-9][0-9]?$ ]] ||
     refuse "ROUNDS and SECONDS_EACH are numbers from 1 to 99"
@@ -194,6 +196,21 @@ if has members; then
     down
 fi
 
+if has streams; then
+    entry=$(head -c 256 /dev/zero | tr '\0' x)
+    for round in $(seq 1 "$ROUNDS"); do
+        up none
+        also_valkey
+        for depth in 1 16; do
+            say "streams, P$depth, round $round"
+            count=$((SECONDS_EACH * 30000 * (depth == 1 ? 1 : 8)))
+            theirs "XADD P$depth" "$depth" "$count" XADD "long$depth" '*' data "$entry"
+            theirs "XADD MAXLEN ~ P$depth" "$depth" "$count" XADD capped MAXLEN '~' 10000 '*' data "$entry"
+        done
+        down
+    done
+fi
+
 if has small; then
     [[ $VALKEY ]] || say "small: no Valkey, so its bar is not judged; give VALKEY"
     for kind in HSET:hashes SADD:sets ZADD:zsets; do
@@ -245,11 +262,13 @@ for work, servers in works.items():
             ratios[work] = rate
         continue
     cpu = median(b[1] / a[1] if a[1] else 0 for a, b in zip(ours, theirs))
-    ratios[work] = cpu if work.split()[0] in ("HSET", "HGET", "SADD", "SINTER", "ZADD", "ZRANGE") else rate
+    ratios[work] = cpu if work.split()[0] in ("HSET", "HGET", "SADD", "SINTER", "ZADD", "ZRANGE", "XADD") else rate
     print(f"{work:26}{middle(ours, 0):13,.0f}{middle(theirs, 0):11,.0f}{rate:7.2f}{middle(ours, 1):9.2f}"
           f"{middle(theirs, 1):7.2f}{cpu:9.2f}{middle(ours, 2):8.0f}{middle(theirs, 2):6.0f}")
     if valkey := servers.get("valkey"):
         print(f"{'  beside Valkey':39}{middle(valkey, 0):11,.0f}{middle(valkey, 1):23.2f}{middle(valkey, 1) / middle(ours, 1):9.2f}")
+        if "XADD" in work:
+            ratios[work] = middle(valkey, 1) / middle(ours, 1)
 print("\n`less by`: redis' processor time for a command over ours. `busy`: of the server's CPU; below 90 the")
 print("generator or the disk was the limit.\n")
 bars = {"GET P1": 1.3, "GET P16": 1.05, "SET P1": 1.2, "SET P16": 1.0}
@@ -257,6 +276,7 @@ failed = False
 for work, ratio in ratios.items():
     most = "memory" in work
     peer, bar = ("Valkey", 0.9) if "small" in work else ("redis-server", bars.get(work, 1.0))
+    peer = "Valkey" if "XADD" in work and "valkey" in works[work] else peer
     kept = ratio <= bar if most else ratio >= bar
     failed |= not kept
     print(f"{'PASS' if kept else 'FAIL'}  {work}: {ratio:.2f} of {peer}'s, at {'most' if most else 'least'} {bar}")

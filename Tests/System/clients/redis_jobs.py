@@ -59,7 +59,73 @@ def rq_runs_a_job():
     queue = Queue("rq", connection=admin)
     job = queue.enqueue(operator.add, 2, 3)
     SimpleWorker([queue], connection=admin).work(burst=True)
-    assert job.result == 5, job.get_status()
+    assert job.return_value(refresh=True) == 5, job.get_status()
+    assert job.latest_result(timeout=LIMIT).return_value == 5
+
+
+def taskiq_runs_tasks_from_a_stream():
+    from taskiq.api import run_receiver_task
+    from taskiq_redis import RedisAsyncResultBackend, RedisStreamBroker
+
+    async def run():
+        broker = RedisStreamBroker(URL + "/11").with_result_backend(RedisAsyncResultBackend(URL + "/11"))
+        task = broker.register_task(lambda one, other: one + other, "sum")
+        await broker.startup()
+        worker = asyncio.create_task(run_receiver_task(broker))
+        sent = [await task.kiq(number, 3) for number in range(20)]
+        assert [(await one.wait_result(0.02, LIMIT)).return_value for one in sent] == list(range(3, 23))
+        async with asyncio.timeout(LIMIT):
+            while client(db=11).xpending("taskiq", "taskiq")["pending"]:
+                await asyncio.sleep(0.01)
+        worker.cancel()
+        await broker.shutdown()
+    asyncio.run(run())
+
+
+def faststream_reads_a_stream_alone_and_in_a_group():
+    from faststream.redis import RedisBroker, StreamSub
+
+    async def run():
+        broker, heard = RedisBroker(URL + "/12", logger=None), asyncio.Queue()
+
+        @broker.subscriber(stream=StreamSub("orders", group="shop", consumer="one"))
+        @broker.publisher(stream=StreamSub("bills", maxlen=100))
+        async def bill(number: int):
+            return 2 * number
+
+        @broker.subscriber(stream=StreamSub("bills", last_id="0"))
+        async def hear(number: int):
+            await heard.put(number)
+
+        await broker.start()
+        for number in range(20):
+            await broker.publish(number, stream="orders")
+        assert [await asyncio.wait_for(heard.get(), LIMIT) for _ in range(20)] == list(range(0, 40, 2))
+        await broker.stop()
+    asyncio.run(run())
+
+
+def bullmq_runs_jobs():
+    from bullmq import Queue, Worker
+
+    async def double(job, _):
+        if job.name == "shaky" and job.attemptsMade == 0:
+            raise ValueError("the first attempt fails")
+        return 2 * job.data["number"]
+
+    async def run():
+        options, results = {"connection": URL + "/13"}, asyncio.Queue()
+        queue, worker = Queue("bull", options), Worker("bull", double, options)
+        worker.on("completed", lambda job, result: results.put_nowait(result))
+        await queue.add("plain", {"number": 1})
+        await queue.add("late", {"number": 2}, {"delay": 200})
+        await queue.add("shaky", {"number": 3}, {"attempts": 2})
+        assert sorted([await asyncio.wait_for(results.get(), LIMIT) for _ in range(3)]) == [2, 4, 6]
+        await worker.close()
+        await queue.close()
+    asyncio.run(run())
+    events = [fields[b"event"] for _, fields in client(db=13).xrange("bull:bull:events")]
+    assert events.count(b"completed") == 3, events
 
 
 def huey_runs_a_task():
@@ -212,7 +278,8 @@ JOBS = {
     saq_runs_a_job: "saq", apscheduler_keeps_jobs: "APScheduler", channels_reach_a_group: "channels_redis",
     channels_publish_to_a_group: "channels_redis", limits_count_requests: "limits",
     flask_limiter_refuses: "Flask-Limiter", python_redis_lock_locks: "python-redis-lock",
-    django_redis_caches: "django-redis",
+    django_redis_caches: "django-redis", taskiq_runs_tasks_from_a_stream: "taskiq-redis",
+    faststream_reads_a_stream_alone_and_in_a_group: "faststream", bullmq_runs_jobs: "bullmq",
 }
 
 if __name__ == "__main__":

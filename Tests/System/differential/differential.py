@@ -10,6 +10,7 @@ import time
 
 import more
 import searches
+import streams
 from harness.resp import Redis
 from scripts import SCRIPTS
 
@@ -361,6 +362,8 @@ def normal(words, reply):
     name = words[0].upper()
     if reply == (b"+", b"QUEUED"):
         return reply
+    if name.startswith(b"X"):
+        return streams.normal(words, reply)
     if name.startswith((b"Z", b"BZ")):
         reply = without_minus_zero(reply)
     # PFCOUNT in a transaction writes nothing here, so a HyperLogLog's head may lack its last estimate.
@@ -433,7 +436,7 @@ def same(words, one, other):
 
 
 def draw(r):
-    return more.scripts(r, KEYS) if r.random() < 0.04 else r.choice([collections, collections, command, values])(r)
+    return more.scripts(r, KEYS) if r.random() < 0.04 else r.choice([collections, collections, command, values, streams.command])(r)
 
 
 def converse(servers):
@@ -485,7 +488,7 @@ def compare(servers, count, seed):
         # A count of keys that is too high makes a key of an empty option, which MULTI refuses at once here.
         if is_queueing and words[0].endswith((b"MPOP", b"STORE")) and b"9" in words[1:3]:
             words = [word or b"x" for word in words]
-        if r.random() < 0.05 and words[0].upper() not in SESSION:
+        if r.random() < 0.05 and words[0].upper() not in SESSION and b"BLOCK" not in words:
             words = IN_SCRIPT + words
         redis.post(words)
         ours.post(words)

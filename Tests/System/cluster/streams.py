@@ -1,0 +1,54 @@
+"""Redis' streams across nodes."""
+from contextlib import closing
+
+from cluster.nodes import Redis, eventually
+from cluster.promises import BRIEF, same, settle
+from cluster.strong import make_strong
+
+
+def connect(node, database):
+    redis = Redis(node)
+    redis("SELECT", database)
+    return closing(redis)
+
+
+def share_entries(nodes, database):
+    """All nodes add entries of several pages, and take them in one group."""
+    with connect(nodes[0], database) as first, connect(nodes[1], database) as second, connect(nodes[2], database) as third:
+        clients = [first, second, third]
+        first("XGROUP", "CREATE", "orders", "g", "$", "MKSTREAM")
+        added = [clients[n // 10 % 3]("XADD", "orders", "*", "n", f"{n:1000}") for n in range(60)]
+        taken = [entry[0] for n, redis in enumerate(clients * 2)
+                 for entry in redis("XREADGROUP", "GROUP", "g", n % 3, "COUNT", 10, "STREAMS", "orders", ">")[0][1]]
+        same(taken, added)
+        same(second("XACK", "orders", "g", *added[:45]), 45)
+        same(third("XAUTOCLAIM", "orders", "g", 0, 0, 0, "COUNT", 2, "JUSTID")[1], added[45:47])
+        same(first("XDEL", "orders", added[3]), 1)
+        settle(nodes)
+        for redis in clients:
+            same(redis("XPENDING", "orders", "g"), [15, added[45], added[59], [["0", "2"], ["1", "3"], ["2", "10"]]])
+            same([entry[0] for entry in redis("XRANGE", "orders", "-", "+")], added[:3] + added[4:])
+        second.post(["XREAD", "BLOCK", 0, "STREAMS", "orders", "$"])
+        eventually(lambda: "blocked_clients:1" in nodes[1].redis("INFO", "clients"), "the reader waits")
+        new = third("XADD", "orders", "*", "n", 60)
+        same(second.reply(), [["orders", [[new, ["n", "60"]]]]])
+        first("DEL", "orders")
+
+
+@BRIEF.append
+def consumers_of_all_nodes_share_a_stream(nodes, spare):
+    share_entries(nodes, 0)
+    with connect(nodes[0], 0) as consumer:
+        consumer("XGROUP", "CREATE", "orders", "g", "$", "MKSTREAM")
+        consumer.post(["XREADGROUP", "GROUP", "g", "ann", "BLOCK", 0, "STREAMS", "orders", ">"])
+        eventually(lambda: "blocked_clients:1" in nodes[0].redis("INFO", "clients"), "the consumer waits")
+        new = nodes[1].redis("XADD", "orders", "*", "n", 1)
+        same(consumer.reply(), [["orders", [[new, ["n", "1"]]]]])
+        same(nodes[2].redis("XACK", "orders", "g", new), 1)
+        consumer("DEL", "orders")
+
+
+@BRIEF.append
+def consumers_of_all_nodes_share_a_stream_of_a_strong_table(nodes, spare):
+    make_strong(nodes[0])
+    share_entries(nodes, 9)
