@@ -86,7 +86,7 @@ extension Call {
                 out.bulk(old.id)
                 out.nullArray()
             }
-            left.spend(unsafe found?.bytes.count ?? 0)
+            left.spend(unsafe found?.bytes.count ?? 0, cost: ReadBudget.searchCost)
             count += 1
             return left.isLeft
         }
@@ -219,7 +219,8 @@ extension Call {
             let (log, group) = group(at: 2, of: lookStreamToChange(at: 1), keyAt: 1)
         else { return }
         var left = ReadBudget(count: count)
-        var attempts = min(left.entries * Self.attemptsPerClaim, ReadBudget.entriesMax)
+        var attempts = min(
+            left.entries * Self.attemptsPerClaim, ReadBudget.entriesMax / ReadBudget.searchCost)
         var (edits, next, taken, hasFailed) = (GroupEdits(), LogID.zero, 0, false)
         var deleted: [LogID] = []
         group.eachPending(group.pendingRanks(from: first)) { old in

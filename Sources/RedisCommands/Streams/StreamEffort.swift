@@ -21,8 +21,8 @@ extension Call {
             return copyUs(reach(in: log, from: ids.first, through: ids.last, count), of: log)
         case .xtrim: return log.bytes >> 16 + 1
         case .xdel: return 2 * Self.pendingUs * words.count
-        case .xack: return Self.pendingUs * words.count / 2
-        case .xclaim: return Self.pendingUs * words.count + copyUs(words.count - 5, of: log)
+        case .xack: return Self.pendingUs * words.count
+        case .xclaim: return 3 * Self.pendingUs * words.count + copyUs(words.count - 5, of: log)
         case .xautoclaim:
             var isJustID = false
             let count = min(call.autoclaimCount(isJustID: &isJustID) ?? 0, ReadBudget.entriesMax)

@@ -7,19 +7,26 @@ import Wire
 struct ReadBudget {
     static var entriesMax: Int { 10_000 }
     static var bytesMax: Int { 4 << 20 }
+    /// A pending entry counts as so many, because it must be searched in the log.
+    static var searchCost: Int { 5 }
 
-    private(set) var entries: Int
+    private var wanted: Int
+    private var work: Int
     private var bytes: Int
 
     /// The share of one of several streams.
     init(count: Int, streams: Int = 1) {
-        entries = min(count, max(1, Self.entriesMax / streams))
+        wanted = count
+        work = max(1, Self.entriesMax / streams)
         bytes = max(1, Self.bytesMax / streams)
     }
 
+    var entries: Int { min(wanted, work) }
     var isLeft: Bool { entries > 0 && bytes > 0 }
 
-    mutating func spend(_ entryBytes: Int) { (entries, bytes) = (entries - 1, bytes - entryBytes) }
+    mutating func spend(_ entryBytes: Int, cost: Int = 1) {
+        (wanted, work, bytes) = (wanted - 1, work - cost, bytes - entryBytes)
+    }
 }
 
 /// XRANGE, XREAD and XREADGROUP.
