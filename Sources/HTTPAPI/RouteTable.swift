@@ -7,7 +7,7 @@ public import Wire
 public enum Route: UInt8, CaseIterable, Sendable {
     case record, keys, records, count, table, subscribeKey, subscribeTable, subscribers
     case subscribe, socket
-    case publish, append
+    case publish, append, log
     case login, signup, session, renewal, logout, password, users, user
     case apiKeys, apiKey, usage, usageStats
     case ownRecord, ownKeys, ownStream, ownStreams
@@ -142,6 +142,14 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 post: Operation(
                     summary: "Append an entry to a log", takes: [.ttl, .retention], body: .value,
                     access: .writer))
+        case .log:
+            Row(
+                path: "/{table}/log/{key}",
+                get: Operation(summary: "Read or follow a log", takes: .any, access: .reader),
+                put: Operation(summary: "Create a log", takes: .any, body: .bytes, access: .writer),
+                post: Operation(
+                    summary: "Append to a log", takes: .any, body: .bytes, access: .writer),
+                delete: Operation(summary: "Delete a log", takes: .any, access: .writer))
         case .keys:
             Row(
                 path: "/{table}/keys",

@@ -30,6 +30,8 @@ public struct TablePath {
         case publish
         /// `/{t}/append/{k}`
         case append
+        /// `/{t}/log/{k}`
+        case log
         /// `/v1/kv/{k}`, `/v1/kv`, `/v1/subscribe/{k}` and `/v1/subscribe`: in the caller's own
         /// space.
         case ownKey, ownKeys, ownStream
@@ -191,6 +193,7 @@ public struct TablePath {
         if second.equals("key") { return TablePath(.key, first, third) }
         if second.equals("publish") { return TablePath(.publish, first, third) }
         if second.equals("append") { return TablePath(.append, first, third) }
+        if second.equals("log") { return TablePath(.log, first, third) }
         if second.equals("subscribe") { return TablePath(.subscribe, first, third) }
         if second.equals("subscribers") { return TablePath(.subscribers, first, third) }
         return unsafe TablePath(kind: .none)

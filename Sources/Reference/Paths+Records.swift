@@ -5,7 +5,8 @@
 public enum Paths {
     public static let all: [PathDescription] = [
         record, defaultRecord, store, keys, count, home, keyStream, tableStream, stream, listeners,
-        publish, append, socket, table, tables, ownRecord, ownKeys, ownStream, ownStreams, usage,
+        publish, append, durableLog, socket, table, tables, ownRecord, ownKeys, ownStream,
+        ownStreams, usage,
         usageStats,
         login, signup, session, renewal, apiKeys, apiKey, users, oneUser, health, ready, metrics,
         stats, membership, connections, connection,

@@ -19,6 +19,7 @@ import Wire
         return switch route {
         case .record: ("/default/key/hers", [])
         case .append: ("/default/append/hers", [])
+        case .log: ("/default/log/hers", [])
         case .keys: ("/default/keys", [])
         case .records: ("/default/store", [])
         case .count: ("/default/count", [])

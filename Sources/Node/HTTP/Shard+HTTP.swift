@@ -103,7 +103,8 @@ extension Shard {
             return true
         }
         return defersReplies
-            && (path.kind == .keys || path.kind == .store || path.kind == .ownKeys)
+            && (path.kind == .keys || path.kind == .store || path.kind == .ownKeys
+                || path.kind == .log)
     }
 
     private var nothing: UnsafeRawBufferPointer {

@@ -42,6 +42,7 @@ extension Shard {
             serve(route, line, request, shape, path)
         case .subscribers: serve(.subscribers, line, request, shape, path)
         case .append: serve(.append, line, request, shape, path)
+        case .log: serve(.log, line, request, shape, path)
         case .ownKey: serve(.ownRecord, line, request, shape, path)
         case .publish: serve(.publish, line, request, shape, path)
         case .ownKeys: serve(.ownKeys, line, request, shape, path)
@@ -85,6 +86,7 @@ extension Shard {
         switch route {
         case .record: routeKey(line, request, shape, path)
         case .append: routeAppend(line, request, shape, path)
+        case .log: routeLog(line, request, shape, path)
         case .count: routePrefix(line, request, shape, path)
         case .keys, .records:
             let kind: ManyKeysRequest.Kind = route == .keys ? .read : .store
@@ -247,6 +249,7 @@ extension Shard {
             switch path.kind {
             case .key: .record
             case .append: .append
+            case .log: .log
             case .keys: .keys
             case .store: .records
             case .publish: .publish
@@ -278,6 +281,10 @@ extension Shard {
                 "Access-Control-Allow-Headers",
                 "Authorization, Content-Type, Datastar-Request, If-Match, If-None-Match, Last-Event-ID, X-API-Key, X-Consistency, X-Needletail-Token",
                 into: &writer)
+            if route == .log {
+                writer.write(", ")
+                writer.write(DurableReply.requestFields)
+            }
             HTTPReplyHead.field("Access-Control-Max-Age", "86400", into: &writer)
         }
         HTTPReplyHead.finish(into: &writer)

@@ -8,6 +8,8 @@ enum LogDialect: UInt8, BitwiseCopyable {
     case events
     /// It sends nothing, and ends when the log has news.
     case poll
+    /// The events of the Durable Streams protocol.
+    case durable
 }
 
 /// Where a stream stands in its logs: in each one that it names by key, and in those under its
@@ -28,6 +30,8 @@ final class FollowedLogs {
 
     var places: [Place] = []
     var dialect = LogDialect.events
+    /// The cursor that a reader of Durable Streams was given first. Later ones are not smaller.
+    var cursor: UInt64 = 0
     /// Called when a poll ends.
     var then: ((inout Shard, Line) -> Void)?
 
@@ -89,5 +93,6 @@ extension Message.Ask {
         var hasAllWrites: Bool? = nil
         /// What the stream adds to each event.
         var idBytes = 0
+        var cursor: UInt64 = 0
     }
 }

@@ -32,6 +32,7 @@ extension Shard {
         }
         switch wish.dialect {
         case .events: break
+        case .durable: return addDurableEvents(isLog ? record : nil, wish, &page)
         case .poll:
             let log = isLog ? record.map { Log($0) } : nil
             page.head.endsStream = log.map { $0.isClosed || $0.end != wish.from.offset } ?? true

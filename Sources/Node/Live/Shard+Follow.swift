@@ -183,7 +183,7 @@ extension Shard {
         return Message.Ask.OfLog(
             from: place?.from ?? (missing == .stale ? .after(.zero) : .end), dialect: dialect,
             isExpected: place != nil, announces: !isOfKey && place?.isAnnounced != true,
-            idBytes: idRoom(number))
+            idBytes: idRoom(number), cursor: logs?.cursor ?? 0)
     }
 
     /// Sends a page that answers a request with a `wish`. False: the key holds no log, so the page

@@ -45,6 +45,7 @@ extension Shard {
         /// `IPAddress.network`.
         var network: UInt64 = 0
         var dialect = LogDialect.events
+        var cursor: UInt64 = 0
     }
 
     // MARK: Opening
@@ -83,6 +84,7 @@ extension Shard {
         if listener.dialect != .poll { limitSendBuffer(line) }
         if listener.dialect != .events {
             unsafe stream.pointee.makeLogs().dialect = listener.dialect
+            unsafe stream.pointee.logs?.cursor = listener.cursor
         }
         if !listener.form.isUsual { setForm(listener.form, of: number) }
 

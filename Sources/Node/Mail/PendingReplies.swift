@@ -61,6 +61,8 @@ import Machine
     case settings(TableNumber, TableSettings)
     /// An option that CONFIG SET changes, which takes effect once it is stored.
     case option(OptionChange)
+    /// A step of a request of the Durable Streams protocol.
+    case logStep(Unmanaged<LogStep>)
 }
 
 /// One shard's slots for pending replies, in a slab of fixed size. When no slot is free, a

@@ -496,6 +496,9 @@ extension Shard {
             case .option(let change):
                 optionStored(head.ticket, change, at: status == .created ? tag?.1 : nil)
             case .keyChange(let change): unsafe keyChanged(head.ticket, change, status)
+            case .logStep(let step):
+                mail.pending.give(place)
+                unsafe stepAnswered(step, status, body)
             case .usage:
                 mail.pending.give(place)
                 usageSaved()

@@ -15,12 +15,15 @@ import Keyspace
         case check
         /// Sends a message that is not stored to the key's listeners.
         case publish
-        /// How many subscribers the key has.
-        case listeners
         /// Adds counts to a user's usage history.
         case addUse
         /// Adds an entry to a log.
         case append
+        /// A write of the Durable Streams protocol. This kind and the next are no plain writes, and
+        /// come last so that one comparison finds both.
+        case logStep
+        /// How many subscribers the key has.
+        case listeners
     }
 
     /// The format of the request's body and of the reply.
@@ -33,6 +36,8 @@ import Keyspace
         case usageByHour, usageByDay, usageTotals
         /// The record, with the offset in a log that `options` names.
         case place
+        /// The `LogStep` whose address is in `options` does the work, and keeps its result.
+        case log
     }
 
     var kind: Kind
@@ -73,7 +78,10 @@ import Keyspace
     }
 
     /// Whether the work may need more memory.
-    var grows: Bool { kind == .put || kind == .patch || kind == .append }
+    var grows: Bool {
+        unsafe kind == .put || kind == .patch || kind == .append
+            || (kind == .logStep && !value.isEmpty)
+    }
 
     /// Whether it is a write whose effect depends on the record that it finds.
     var readsFirst: Bool {

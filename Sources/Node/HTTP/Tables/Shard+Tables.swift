@@ -154,9 +154,10 @@ extension Shard {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         if work.kind == .get {
             return work.form.rawValue <= TableWork.Form.value.rawValue
-                ? read(work, key) : work.form == .place ? place(work, key) : showUsage(work, key)
+                ? read(work, key) : readUnusual(work, key)
         }
-        if work.kind == .listeners {
+        if work.kind.rawValue >= TableWork.Kind.logStep.rawValue {
+            if work.kind == .logStep { return runLogStep(work, key) }
             if let refusal = readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
                 return refusal
             }
@@ -193,7 +194,7 @@ extension Shard {
         switch work.kind {
         case .publish: return publish(work, isJSON: true)
         case .check: return Outcome(status: .ok, body: .none)
-        case .get, .put, .listeners: break
+        case .get, .put, .logStep, .listeners: break
         case .addUse: return addUse(work, command)
         case .append: return appendOutcome(work, command, record)
         case .delete: command.kind = .delete
@@ -206,6 +207,15 @@ extension Shard {
             return unsafe patch(command, record, work.value)
         }
         return outcome(of: command)
+    }
+
+    @inline(never)
+    private mutating func readUnusual(_ work: TableWork, _ key: Key) -> Outcome {
+        switch work.form {
+        case .place: place(work, key)
+        case .log: runLogStep(work, key)
+        default: showUsage(work, key)
+        }
     }
 
     private mutating func read(_ work: TableWork, _ key: Key) -> Outcome {
@@ -276,13 +286,20 @@ extension Shard {
         )
     }
 
-    /// Why a write is refused: first because of the record's owner, then because of a precondition.
-    private mutating func refusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+    /// Why the client may not write the key; nil if it may.
+    @inline(__always)
+    mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
         let access = store.writing(work.table, work.asker)
         guard unsafe access.admits(work.key) else {
             return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.asker))
         }
         if let record, !access.covers(record) { return .error(.unauthorized, Self.notOwner) }
+        return nil
+    }
+
+    /// Why a write is refused: first because of the record's owner, then because of a precondition.
+    private mutating func refusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+        if let refusal = accessRefusal(work, record) { return refusal }
         if let field = unsafe work.ifMatch {
             guard let matches = unsafe Self.matches(field, record, allowsWeak: false) else {
                 return Self.malformedTag

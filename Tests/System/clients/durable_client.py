@@ -1,0 +1,101 @@
+"""The Durable Streams protocol's own Python client, `durable-streams` from PyPI."""
+import asyncio
+import itertools
+
+import durable_streams as ds
+
+import node
+from node import Node, name_of, report
+
+there = Node()
+headers = {"Authorization": "Bearer " + there.token("alice")}
+
+
+def url(key):
+    return f"http://{there.address}/chat/log/{key}"
+
+
+def create(key, content_type="application/json", **more):
+    return ds.DurableStream.create(url(key), content_type=content_type, headers=headers, **more)
+
+
+def raises(error, call):
+    try:
+        call()
+    except error:
+        return True
+    return False
+
+
+def it_creates_appends_resumes_and_deletes():
+    log = create("a", ttl_seconds=60)
+    offset = log.append({"n": 1}).next_offset
+    log.append([2, 3], seq="b")
+    assert raises(ds.SeqConflictError, lambda: log.append(4, seq="a"))
+    assert raises(ds.StreamExistsError, lambda: create("a", "text/plain"))
+    with ds.stream(url("a"), live=False) as reply:
+        assert reply.read_json() == [{"n": 1}, [2, 3]]
+    with ds.stream(url("a"), offset=offset, live=False) as reply:
+        assert reply.read_json() == [[2, 3]]
+        assert reply.offset == log.head().offset
+    log.delete()
+    assert raises(ds.StreamNotFoundError, log.head)
+
+
+def it_reads_bytes_in_several_replies():
+    log = create("bytes", "application/octet-stream")
+    parts = [bytes([number]) * 200_000 for number in range(5)]
+    for part in parts:
+        log.append(part)
+    with ds.stream(url("bytes"), live=False) as reply:
+        assert reply.read_bytes() == b"".join(parts)
+
+
+def it_follows_by_long_poll_and_by_events():
+    for live in "auto", "long-poll", "sse":
+        log = create(live, body=[0])
+        with ds.stream(url(live), offset="-1", live=live) as reply:
+            for wanted, found in enumerate(itertools.islice(reply.iter_json(), 4)):
+                assert found == wanted
+                log.append(wanted + 1)
+        assert wanted == 3
+
+
+def it_follows_text_with_its_spaces_and_lines():
+    log = create("text", "text/plain", body="one")
+    with ds.stream(url("text"), offset="-1", live="sse") as reply:
+        texts = reply.iter_text()
+        assert next(texts) == "one"
+        log.append(" two\nthree")
+        assert next(texts) == " two\nthree"
+
+
+def it_batches_appends_with_asyncio():
+    async def play():
+        log = await ds.AsyncDurableStream.create(url("batch"), content_type="application/json", headers=headers)
+        await asyncio.gather(*(log.append(number) for number in range(100)))
+        async with ds.astream(url("batch"), live=False) as reply:
+            assert sorted(await reply.read_json()) == list(range(100))
+    asyncio.run(play())
+
+
+def it_is_told_of_an_offset_that_retention_has_dropped():
+    log = create("short", params={"keep": "1"})
+    offset = log.append(1).next_offset
+    log.append(2)
+    log.append(3)
+    assert raises(ds.RetentionGoneError, lambda: ds.stream(url("short"), offset=offset, live=False))
+
+
+for test in [
+    it_creates_appends_resumes_and_deletes, it_reads_bytes_in_several_replies, it_follows_by_long_poll_and_by_events,
+    it_follows_text_with_its_spaces_and_lines, it_batches_appends_with_asyncio,
+    it_is_told_of_an_offset_that_retention_has_dropped,
+]:
+    try:
+        test()
+        report(name_of(test))
+    except Exception as error:
+        report(name_of(test), error)
+there.remove()
+raise SystemExit(1 if node.failures else 0)
