@@ -17,7 +17,8 @@ export interface NeedletailRecord<Value = unknown> {
 }
 
 export interface Change<Value = unknown> {
-  event: 'Updated' | 'Deleted' | 'Expired' | 'Evicted'
+  /** `Published` is a message that is not stored. `Appended` and `Closed` come from logs, and have an `offset`. */
+  event: 'Updated' | 'Deleted' | 'Expired' | 'Evicted' | 'Published' | 'Appended' | 'Closed'
   table: string
   key: string
   /** The record as it is now; absent when it is gone, and for a long hash, set or sorted set. */
@@ -40,8 +41,9 @@ export interface WatchOptions extends Options {
   /**
    * `live`: connected. `away`: the connection is lost and will be made again.
    * `refused`: this may not be watched, and the watch is over.
+   * Only for `follow`: `closed`, the log has ended; `reset`, entries were dropped, and the oldest that is kept comes next.
    */
-  onState?: (state: 'live' | 'away' | 'refused', error?: Error) => void
+  onState?: (state: 'live' | 'away' | 'refused' | 'closed' | 'reset', error?: Error) => void
   /** Seconds without a heartbeat after which the connection is made anew: 45, three heartbeats. */
   silence?: number
 }
@@ -55,6 +57,53 @@ export function watch<Value = unknown>(
   url: string | URL, onEvent: (change: Change<Value>) => void, options?: WatchOptions
 ): () => void
 
+export interface Entry<Value = unknown> {
+  event: 'Appended'
+  table: string
+  key: string
+  /** The place after this entry. Pass it as `from` to go on there. */
+  offset: string
+  value: Value
+  /** True for what was there before `follow` began. */
+  initial?: true
+}
+
+/**
+ * Calls `onEntry` with each entry of the log at `/TABLE/subscribe/KEY`, once and in order, until the function it returns
+ * is called. `from` is `'end'` (the default), `'start'`, an offset, or -N for the last N entries.
+ */
+export function follow<Value = unknown>(
+  url: string | URL, onEntry: (entry: Entry<Value>) => void, options?: WatchOptions & { from?: string | number }
+): () => void
+
+/**
+ * Keeps the record at `/TABLE/key/KEY` alive while the page is visible, until the function it returns is called.
+ * The record expires `linger` (`'10s'`) after its last holder has gone.
+ */
+export function hold(url: string | URL, options?: WatchOptions & { linger?: string, whileHidden?: boolean }): () => void
+
+export interface NotifyOptions extends Options {
+  /** The address of your copy of service-worker.js: `/service-worker.js`. */
+  worker?: string
+  /** The node's address, if this file did not come from it. */
+  node?: string
+  /** Pushes a change this much later, such as `'10s'`, unless it was seen or deleted meanwhile. */
+  wait?: string
+  /** Pushes nothing while this key is held, such as `'online/alice'`. */
+  unless?: string
+}
+
+/** Asks the user for permission, and has the changes of `topics` pushed to this browser for 30 days. Call it at each visit. */
+export function notify(topics: string[], options?: NotifyOptions): Promise<{
+  /** The page has shown this entry and those before it, so they are not pushed. */
+  seen(entry: Entry): Promise<void>
+  stop(): Promise<void>
+}>
+
+/** Appends an entry to the log at `/TABLE/append/KEY`, and makes the log if there is none. */
+export function append(url: string | URL, value: unknown, options?: Options): Promise<{ offset: string }>
+/** Sends a message that is not stored to the listeners of a key, at `/TABLE/publish/KEY`. */
+export function publish(url: string | URL, value: unknown, options?: Options): Promise<unknown>
 /** The record, or whatever else the path answers with, such as `/TABLE/count`; undefined where there is nothing. */
 export function get<Answer = NeedletailRecord>(url: string | URL, options?: Options): Promise<Answer | undefined>
 /** Writes a record, and answers with it. Where the path is no record's, `value` is the whole body. */

@@ -1,4 +1,4 @@
-// Needletail's client for browsers and node: live updates, and records to read and write.
+// Needletail's client for browsers and node.
 //
 //   import { watch, put } from 'http://127.0.0.1:6660/needletail.js'
 //   const stop = watch('/flights/subscribe', ({ key, value }) => show(key, value?.value))
@@ -8,9 +8,10 @@
 
 const urlOf = (url) => new URL(url, import.meta.url)
 const isRenewable = (token) => typeof token === 'function'
+const keyOf = (token) => isRenewable(token) ? token() : token
 
 async function send(url, { token, headers }, init) {
-  const key = isRenewable(token) ? await token() : token
+  const key = await keyOf(token)
   const who = key && (key.startsWith('ntl_') ? { 'X-API-Key': key } : { Authorization: `Bearer ${key}` })
   const answer = await fetch(urlOf(url), { ...init, headers: { ...init.headers, ...who, ...headers } })
   if (answer.ok) return answer
@@ -25,7 +26,7 @@ const ask = async (method, url, options = {}, body) => (await send(url, options,
   signal: AbortSignal.timeout(60_000),
   headers: body === undefined ? {} : { 'Content-Type': 'application/json' },
   body: JSON.stringify(body),
-})).json()
+})).text().then((text) => text ? JSON.parse(text) : undefined)
 
 export const get = (url, options) => ask('GET', url, options).catch((error) => {
   if (error.status !== 404) throw error
@@ -35,34 +36,58 @@ export const put = (url, value, options) =>
   ask('PUT', url, options, urlOf(url).pathname.includes('/key/') ? { value } : value)
 export const patch = (url, changes, options) => ask('PATCH', url, options, changes)
 export const post = (url, body, options) => ask('POST', url, options, body)
+export const append = (url, value, options) => post(url, { value }, options)
+export const publish = append
 const remove = (url, options) => ask('DELETE', url, options)
 export { remove as delete }
 
-// --- Live updates ---------------------------------------------------------------------------
+export async function notify(topics, { worker = '/service-worker.js', node = '/', wait, unless, ...options } = {}) {
+  if (await Notification.requestPermission() !== 'granted') throw new Error('Notifications are not allowed')
+  const at = (path) => new URL(path, urlOf(node))
+  const { key } = await ask('GET', at('push-key'))
+  await navigator.serviceWorker.register(worker)
+  const { pushManager } = await navigator.serviceWorker.ready
+  const push = await pushManager.subscribe({ userVisibleOnly: true, applicationServerKey: key })
+  const hash = await crypto.subtle.digest('SHA-256', new TextEncoder().encode(push.endpoint + topics))
+  const hook = at(`hooks/push-${new BigUint64Array(hash)[0]}`)
+  await put(hook, { topics, push, wait, unless }, options)
+  return {
+    seen: ({ table, key, offset }) => post(hook, { seen: `${table}/${key}`, offset }, options),
+    stop: () => remove(hook, options),
+  }
+}
 
-// A feed is one connection for everything that is watched on a node with the same token: browsers
-// allow six connections to a host.
-const feeds = new Set()
-
-// A stream takes 256 topics, a proxy 8 KB of address. Not more than 250 topics fit into this.
-const addressMax = 3000
-
-export function watch(url, onEvent, { token, headers, onState = () => {}, silence = 45 } = {}) {
-  const { origin, pathname, search } = urlOf(url)
+export function watch(url, onEvent, options) {
+  const { pathname, search } = urlOf(url)
   // No topic names a private space.
   const own = pathname.startsWith('/v1/') && pathname + search
-  const watcher = { own, topics: own ? [['', false]] : topicsOf(urlOf(url)), onEvent, onState, known: new Map() }
-  const same = JSON.stringify([origin, own, headers, silence])
-  let feed = [...feeds].find((f) => f.same === same && f.token === token
-    && addressOf([...f.watchers, watcher]).length < addressMax)
-  if (!feed) feeds.add(feed = { same, origin, token, headers, silence, watchers: new Set(), tries: 0 })
-  feed.watchers.add(watcher)
-  // The new watcher needs the present state. The others get only what is new to them.
-  feed.last = ''
-  connectIn(0, feed)
-  return () => {
-    if (feed.watchers.delete(watcher)) connectIn(0, feed)
+  return add(url, { own, topics: own ? [['', false]] : topicsOf(urlOf(url)) }, onEvent, options)
+}
+
+export function follow(url, onEntry, { from = 'end', ...options } = {}) {
+  const log = nameOf(url, 'subscribe')
+  return add(url, { log, from: from === 'start' ? '' : `${from}`, topics: [[log, true]] }, onEntry, options)
+}
+
+export function hold(url, { linger, whileHidden, ...options } = {}) {
+  const page = globalThis.document, wish = { hold: nameOf(url, 'key'), linger, topics: [] }
+  let release
+  const look = () => {
+    release?.()
+    release = page?.hidden && !whileHidden ? null : add(url, wish, null, options)
   }
+  look()
+  page?.addEventListener('visibilitychange', look)
+  return () => {
+    page?.removeEventListener('visibilitychange', look)
+    release?.()
+  }
+}
+
+function nameOf(url, wanted) {
+  const [, table, word, ...key] = urlOf(url).pathname.split('/').map(decodeURIComponent)
+  if (word !== wanted || !key[0] || urlOf(url).search) throw new TypeError(`${url} is no /TABLE/${wanted}/KEY`)
+  return `${table}/${key.join('/')}`
 }
 
 // Each topic is [text, isWholeName]: a key, or what the names of keys begin with.
@@ -80,44 +105,156 @@ function topicsOf({ pathname, searchParams }) {
   return topics.length ? topics : [[isOfAny ? '' : `${table}/`, false]]
 }
 
-const addressOf = (watchers) => watchers[0].own || '/subscribe?' + [...new Set(watchers.flatMap(({ topics }) => topics.map(
-  // In a topic a star at the end stands for the rest of the name, so a key that has one is found among others.
-  ([text, isWhole]) => `topic=${encodeURIComponent(text)}${isWhole && !text.endsWith('*') ? '' : '*'}`)))].join('&')
+// --- A feed is one connection for all watchers of a node with the same token: browsers allow six to a host. ---
 
-// Also where the topics change. Ten watches that begin together make one connection.
+const feeds = new Set()
+const newId = () => `needletail ${Math.random()}`
+
+function add(url, wish, onEvent, { token, headers, onState = () => {}, silence = 45 } = {}) {
+  const { origin } = urlOf(url)
+  const watcher = { wish: { ...wish, id: newId() }, onEvent, onState, known: new Map(), offsets: new Map() }
+  const same = JSON.stringify([origin, wish.own || '', headers, silence])
+  let feed = [...feeds].find((f) => f.same === same && f.token === token && fits([...wishesOf(f), wish]))
+  if (!feed) feeds.add(feed = { same, origin, token, headers, silence, watchers: new Set(), tries: 0, id: newId() })
+  feed.watchers.add(watcher)
+  update(feed)
+  return () => void (feed.watchers.delete(watcher) && update(feed))
+}
+
+const ownWishes = (feed) => [...feed.watchers].map(({ wish }) => wish)
+const wishesOf = (feed) => [ownWishes(feed), ...feed.guests?.values() ?? []].flat()
+const oldest = (wishes, log) => wishes.filter((wish) => wish.log === log).map(({ from }) => from).sort()[0]
+const isRelative = (from) => /^(end|-)/.test(from)
+
+// A stream takes 256 topics and 16 holds, and a proxy 8 KB of address.
+const fits = (wishes) => addressOf(wishes).length < 3000 && addressOf(wishes).split('hold=').length < 18
+
+const addressOf = (wishes) => wishes[0]?.own || '/subscribe?' + [...new Set(wishes.flatMap(({ topics, log, hold }) => [
+  // A key that ends in a star is found among others.
+  ...topics.map(([text, isWhole]) => `topic=${encodeURIComponent(text)}${isWhole && !text.endsWith('*') ? '' : '*'}`),
+  log && `from=${encodeURIComponent(log)}:${oldest(wishes, log) || 'start'}`,
+  hold && `hold=${encodeURIComponent(hold)}`,
+  hold && wishes.filter(({ linger }) => linger).map(({ linger }) => `linger=${linger}`)[0],
+]))].filter(Boolean).join('&')
+
+// Ten watches that begin together make one connection.
+function update(feed) {
+  clearTimeout(feed.updating)
+  feed.updating = setTimeout(async () => {
+    await (feed.joined ??= join(feed))
+    if (!feed.watchers.size) feeds.delete(feed)
+    if (feed.guests) connectIn(0, feed)
+    if (!feed.watchers.size) feed.leave?.()
+    else if (!feed.guests) announce(feed)
+  })
+}
+
+// --- Tabs of the same user share a feed. The one with the lock connects, and the others are its guests. ---
+
+async function join(feed) {
+  try {
+    const { locks } = document.defaultView.navigator, key = await keyOf(feed.token) ?? ''
+    const claims = key.split('.')[1] && JSON.parse(atob(key.split('.')[1].replace(/-/g, '+').replace(/_/g, '/')))
+    const name = feed.same + JSON.stringify(claims ?? key, (name, value) => /^(exp|iat|nbf|jti|sid)$/.test(name) ? 0 : value)
+    const stay = new Promise((resolve) => feed.leave = () => {
+      clearTimeout(feed.patience)
+      feed.channel?.close()
+      feed.channel = resolve()
+    })
+    await new Promise((resolve, reject) => locks.request(feed.id, () => resolve() || stay).catch(reject))
+    feed.channel = new BroadcastChannel(name)
+    feed.channel.onmessage = ({ data }) => hear(feed, ...data)
+    locks.request(name, () => {
+      if (!feed.channel) return
+      feed.channel.postMessage(['who'])
+      lead(feed)
+      return stay
+    })
+  } catch {
+    feed.guests = new Map()
+  }
+}
+
+function lead(feed) {
+  clearTimeout(feed.patience)
+  feed.guests = new Map()
+  connectIn(0, feed)
+}
+
+// A guest connects by itself if the leader is frozen, or has no room for it.
+function expect(feed, seconds) {
+  clearTimeout(feed.patience)
+  feed.patience = setTimeout(() => feed.leave() || lead(feed), seconds * 1000)
+}
+
+function announce(feed) {
+  feed.isGuest = false
+  feed.channel.postMessage(['wishes', feed.id, ownWishes(feed)])
+  expect(feed, 5)
+}
+
+function hear(feed, what, ...words) {
+  const { guests } = feed, [id, wishes] = words
+  if (!guests) {
+    if (what === 'who') for (const wish of ownWishes(feed)) wish.isOn = false
+    if (what === 'who') announce(feed)
+    if (what === 'welcome' && id === feed.id) feed.isGuest = true
+    if (feed.isGuest) expect(feed, feed.silence + 5)
+    for (const watcher of feed.watchers) news[what]?.(watcher, feed, ...words)
+  } else if (what === 'wishes') {
+    // A tab's lock is free once the tab has gone.
+    if (!guests.delete(id)) navigator.locks.request(id, () => guests.delete(id) && connectIn(0, feed))
+    if (!fits([...wishesOf(feed), ...wishes])) return
+    guests.set(id, wishes)
+    feed.channel.postMessage(['welcome', id])
+    connectIn(0, feed)
+  }
+}
+
+function tell(feed, what, ...words) {
+  if (feed.guests.size) feed.channel?.postMessage([what, ...words])
+  for (const watcher of feed.watchers) news[what](watcher, feed, ...words)
+  if (what === 'entry') for (const wish of [...feed.guests.values()].flat()) wish.isOn && advance(wish, ...words)
+}
+
+// --- The connection ---
+
 function connectIn(ms, feed) {
   feed.connection?.abort()
   feed.connection = null
   clearTimeout(feed.timer)
-  feed.timer = setTimeout(() => feed.watchers.size ? follow(feed) : feeds.delete(feed), ms)
+  feed.timer = setTimeout(() => feed.watchers.size && connect(feed), ms)
 }
 
-async function follow(feed) {
-  const connection = feed.connection = new AbortController()
+async function connect(feed) {
+  const connection = feed.connection = new AbortController(), wishes = wishesOf(feed)
   const startedAt = Date.now()
   let lastByteAt = startedAt, retry
-  // Also where it waits for a token or for the first byte.
-  const end = async (problem) => {
+  const end = (problem) => {
     clearInterval(watchdog)
     if (feed.connection !== connection) return
-    say(feed.watchers, 'away', problem)
-    if (isRefusal(problem, feed)) await dropRefused(feed)
+    tell(feed, 'away', problem?.message, problem?.status)
     // After a restart of the node not all come back in the same moment.
-    if (feed.connection === connection) {
-      connectIn(problem || !retry ? Math.random() * Math.min(30, 2 ** feed.tries++) * 1000 : retry, feed)
-    }
+    connectIn(problem || !retry ? Math.random() * Math.min(30, 2 ** feed.tries++) * 1000 : retry, feed)
   }
-  // A node sends a heartbeat every 15 seconds. Silence means a lost network, or a laptop that slept.
+  // Without heartbeats the network is gone, or the laptop has slept.
   const watchdog = setInterval(() => {
     if (Date.now() - lastByteAt > feed.silence * 1000) end(new Error('The node is silent'))
   }, 1000)
   try {
-    const answer = await send(feed.origin + addressOf([...feed.watchers]), feed, {
+    for (const wish of wishes.filter(({ from }) => isRelative(from))) {
+      const path = encodeURIComponent(wish.log).replace('%2F', '/key/')
+      wish.from = (await get(`${feed.origin}/${path}?from=${wish.from}`, feed))?.offset ?? ''
+    }
+    // A new watcher needs the present state.
+    if (wishes.some(({ hold, isOn }) => !hold && !isOn)) feed.last = ''
+    const answer = await send(feed.origin + addressOf(wishes), feed, {
       signal: connection.signal, cache: 'no-store', headers: feed.last && { 'Last-Event-ID': feed.last },
     })
     if (!/event-stream/.test(answer.headers.get('Content-Type'))) throw new Error('This is no event stream')
-    say(feed.watchers, 'live')
-    if (!feed.last) doubt(feed)
+    for (const wish of wishes) wish.isOn = true
+    tell(feed, 'live', new Map(wishes.map(({ id, from }) => [id, from])))
+    if (!feed.last) tell(feed, 'doubt')
     const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader()
     let rest = '', message = {}
     for (let piece; !(piece = await reader.read()).done && feed.connection === connection;) {
@@ -128,22 +265,21 @@ async function follow(feed) {
       for (const line of lines) {
         const colon = line.indexOf(':')
         if (colon > 0) message[line.slice(0, colon)] = line.slice(colon + 2)
-        else if (line) settle(feed)
+        else if (line) tell(feed, 'settle')
         else {
-          const { event, data, id } = message
+          const { event, data, id } = message, said = { event, ...JSON.parse(data || '{}') }
+          const name = `${said.table}/${said.key}`, from = oldest(wishes, name)
           retry = message.retry || retry
           message = {}
           feed.tries = 0
-          if (event === 'reset') doubt(feed)
-          // The token function returns the next token, and no event is lost in between. Tokens of a few
-          // seconds are left to end, or each connection would begin with this warning.
+          if (from !== undefined) tell(feed, 'entry', said, from)
+          if (event === 'reset' && !said.table) tell(feed, 'doubt')
+          // Tokens of a few seconds are left to end, or each connection would begin with this warning.
           if (event === 'expiring' && isRenewable(feed.token) && Date.now() - startedAt > 5000) connectIn(0, feed)
           if (event) continue
-          if (data) deliver(feed, JSON.parse(data))
-          if (id) {
-            feed.last = id
-            settle(feed)
-          }
+          if (said.event) tell(feed, 'change', said)
+          if (id) feed.last = id
+          if (id) tell(feed, 'settle')
         }
       }
     }
@@ -153,59 +289,82 @@ async function follow(feed) {
   }
 }
 
-const isRefusal = ({ status } = {}, { token }) =>
+// --- What a watcher knows. After a lost connection it gets only what is new to it. ---
+
+const isRefusal = (status, { token }) =>
   status >= 400 && status < 500 && status !== 408 && status !== 429 && !(status === 401 && isRenewable(token))
+const say = ({ onState }, ...words) => queueMicrotask(() => onState(...words))
+const show = (watcher, feed, event) => queueMicrotask(() => feed.watchers.has(watcher) && watcher.onEvent(event))
 
-// One topic that may not be read ends the stream of all. The others go on without it.
-async function dropRefused(feed) {
-  for (const watcher of [...feed.watchers]) {
+// Moves a follower's place in its log, and says why. The stream was at `from`, which may be behind it.
+function advance(wish, { event, table, key, offset = '' }, from) {
+  if (wish.log !== `${table}/${key}`) return
+  const isLost = event === 'reset' ? wish.from <= from || wish.from < offset : /Deleted|Expired|Evicted/.test(event)
+  if (!isLost && offset <= wish.from) return event === 'Appended' ? '' : event
+  wish.from = offset
+  return isLost ? 'lost' : event
+}
+
+const news = {
+  live(watcher, _, places) {
+    const { wish } = watcher
+    if (isRelative(wish.from)) wish.from = places.get(wish.id) ?? wish.from
+    if (wish.isOn = places.has(wish.id)) say(watcher, 'live')
+  },
+
+  // One topic that may not be read ends the stream of all. The others go on without it.
+  async away(watcher, feed, message, status) {
+    say(watcher, 'away', message && Object.assign(new Error(message), { status }))
     try {
-      await (await send(feed.origin + addressOf([watcher]), feed, {})).body.cancel()
+      if (isRefusal(status, feed)) await (await send(feed.origin + addressOf([watcher.wish]), feed, {})).body.cancel()
     } catch (error) {
-      if (isRefusal(error, feed)) {
-        feed.watchers.delete(watcher)
-        say([watcher], 'refused', error)
-      }
+      if (!isRefusal(error.status, feed) || !feed.watchers.delete(watcher)) return
+      say(watcher, 'refused', error)
+      update(feed)
     }
-  }
-}
+  },
 
-const say = (watchers, state, error) => {
-  for (const { onState } of watchers) queueMicrotask(() => onState(state, error))
-}
+  entry(watcher, feed, entry, from) {
+    const what = watcher.wish.isOn && advance(watcher.wish, entry, from)
+    if (what === 'Appended') show(watcher, feed, watcher.isCurrent ? entry : { ...entry, initial: true })
+    if (what === 'following') watcher.isCurrent = true
+    if (what === 'Closed' && !watcher.isClosed) say(watcher, 'closed')
+    if (what === 'lost') say(watcher, 'reset')
+    if (what === 'Closed' || what === 'lost') watcher.isClosed = what === 'Closed'
+  },
 
-// --- What a watcher knows. After a lost connection it gets only the records that have changed. ---
+  change(watcher, feed, event) {
+    const { wish, known, offsets, doubted } = watcher, name = `${event.table}/${event.key}`
+    if (!wish.isOn || wish.log || !wish.topics.some(([text, isWhole]) => isWhole ? name === text : name.startsWith(text))) return
+    if (event.offset) {
+      const place = event.offset + event.event
+      if (place <= offsets.get(name)) return
+      offsets.set(name, place)
+    } else if (event.event !== 'Published') {
+      // A long hash, set or sorted set comes without its value: only its version and what was changed.
+      const { version, timestamp = '' } = event.value || event
+      const stamp = event.event === 'Updated' && `${version} ${timestamp}`
+      doubted?.delete(name)
+      if (stamp ? [stamp, `${version} `].includes(known.get(name)) : !known.has(name)) return
+      if (stamp) known.set(name, stamp)
+      else known.delete(name), offsets.delete(name)
+    }
+    const { initial, ...change } = event
+    show(watcher, feed, watcher.isCurrent ? change : event)
+  },
 
-function deliver(feed, event) {
-  const name = `${event.table}/${event.key}`
-  // A long hash, set or sorted set comes without its value: only its version and what was changed.
-  const { version, timestamp = '' } = event.value || event
-  const stamp = event.event === 'Updated' && `${version} ${timestamp}`
-  const { initial, ...change } = event
-  for (const watcher of feed.watchers) {
-    const { topics, known, doubted } = watcher
-    if (!topics.some(([text, isWhole]) => isWhole ? name === text : name.startsWith(text))) continue
-    doubted?.delete(name)
-    if (stamp ? [stamp, `${version} `].includes(known.get(name)) : !known.has(name)) continue
-    if (stamp) known.set(name, stamp)
-    else known.delete(name)
-    const shown = watcher.isCurrent ? change : event
-    queueMicrotask(() => feed.watchers.has(watcher) && watcher.onEvent(shown))
-  }
-}
+  // The present state follows, and what is not in it is gone.
+  doubt(watcher) {
+    watcher.doubted = watcher.wish.isOn && !watcher.wish.log && new Set(watcher.known.keys())
+  },
 
-// The present state follows, and what is not in it is gone.
-function doubt(feed) {
-  for (const watcher of feed.watchers) watcher.doubted = new Set(watcher.known.keys())
-}
-
-function settle(feed) {
-  for (const watcher of feed.watchers) {
-    for (const name of watcher.doubted || []) {
+  settle(watcher, feed) {
+    if (!watcher.doubted) return
+    for (const name of watcher.doubted) {
       const [table] = name.split('/', 1)
-      deliver(feed, { event: 'Deleted', table, key: name.slice(table.length + 1) })
+      news.change(watcher, feed, { event: 'Deleted', table, key: name.slice(table.length + 1) })
     }
     watcher.doubted = null
     watcher.isCurrent = true
-  }
+  },
 }

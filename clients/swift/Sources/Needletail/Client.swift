@@ -1,0 +1,156 @@
+import Foundation
+
+#if canImport(FoundationNetworking)
+import FoundationNetworking
+#endif
+
+/// Reads, writes and watches the records and logs of a node.
+public struct Client: Sendable {
+    let node: URL
+    let token: @Sendable () async throws -> String?
+    let isTokenRenewable: Bool
+    /// After this long without a heartbeat, a stream connects again. A node sends one every 15 seconds.
+    public var silence: TimeInterval = 45
+
+    /// `token` is a token or an API key.
+    public init(_ node: URL, token: String? = nil) {
+        self.node = node
+        self.token = { token }
+        isTokenRenewable = false
+    }
+
+    /// Calls `token` for each request and connection, and when a stream's token is about to expire.
+    public init(_ node: URL, token: @escaping @Sendable () async throws -> String) {
+        self.node = node
+        self.token = token
+        isTokenRenewable = true
+    }
+
+    /// The record, or nil if there is none.
+    public func get<Value: Decodable>(
+        _ table: String, _ key: String, as type: Value.Type = Value.self
+    ) async throws -> Record<Value>? {
+        try await find(path(table, "key", key))
+    }
+
+    /// Writes a record. With `ifVersion`, it throws a `Refusal` of status 412 if the record has another version.
+    @discardableResult
+    public func put<Value: Codable>(
+        _ table: String, _ key: String, _ value: Value, ttl: String? = nil, ifVersion: Int? = nil
+    ) async throws -> Record<Value> {
+        var request = try await request("PUT", path(table, "key", key, ["ttl": ttl]), value)
+        request.setValue(ifVersion.map { "\"\($0)\"" }, forHTTPHeaderField: "If-Match")
+        return try await answer(to: request)
+    }
+
+    public func delete(_ table: String, _ key: String) async throws {
+        _ = try await send(request("DELETE", path(table, "key", key)))
+    }
+
+    /// Appends an entry, and returns its offset. It makes the log if there is none.
+    /// `keep` and `keepFor` (such as "7d") limit the entries that the log keeps.
+    @discardableResult
+    public func append(
+        _ table: String, _ key: String, _ value: some Encodable, keep: Int? = nil,
+        keepFor: String? = nil
+    ) async throws -> String {
+        struct Appended: Decodable { var offset: String }
+        let path = path(table, "append", key, ["keep": keep.map(String.init), "keep_for": keepFor])
+        let appended: Appended = try await answer(to: request("POST", path, value))
+        return appended.offset
+    }
+
+    /// Sends a message that is not stored to the listeners of a key.
+    public func publish(_ table: String, _ key: String, _ value: some Encodable) async throws {
+        _ = try await send(request("POST", path(table, "publish", key), value))
+    }
+
+    // MARK: Requests
+
+    func path(_ table: String, _ word: String, _ key: String, _ query: [String: String?] = [:])
+        -> String
+    {
+        let pairs = query.compactMap { name, value in value.map { "\(name)=\(escaped($0))" } }
+        return "/\(escaped(table))/\(word)/\(escaped(key))" + (pairs.isEmpty ? "" : "?")
+            + pairs.joined(separator: "&")
+    }
+
+    func escaped(_ text: String) -> String {
+        let plain = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-._~"
+        return text.addingPercentEncoding(withAllowedCharacters: CharacterSet(charactersIn: plain))
+            ?? text
+    }
+
+    func request(_ method: String, _ path: String) async throws -> URLRequest {
+        let base = node.absoluteString
+        guard let url = URL(string: (base.hasSuffix("/") ? String(base.dropLast()) : base) + path)
+        else { throw URLError(.badURL) }
+        var request = URLRequest(url: url, cachePolicy: .reloadIgnoringLocalCacheData)
+        request.httpMethod = method
+        if let key = try await token() {
+            let isAPIKey = key.hasPrefix("ntl_")
+            request.setValue(
+                isAPIKey ? key : "Bearer \(key)",
+                forHTTPHeaderField: isAPIKey ? "X-API-Key" : "Authorization")
+        }
+        return request
+    }
+
+    private func request(_ method: String, _ path: String, _ value: some Encodable) async throws
+        -> URLRequest
+    {
+        var request = try await request(method, path)
+        request.setValue("application/json", forHTTPHeaderField: "Content-Type")
+        request.httpBody = try JSONEncoder().encode(["value": value])
+        return request
+    }
+
+    private func send(_ request: URLRequest) async throws -> Data {
+        let (body, response) = try await URLSession.shared.data(for: request)
+        let status = (response as? HTTPURLResponse)?.statusCode ?? 0
+        guard (200..<300).contains(status) else { throw Refusal(status: status, body: body) }
+        return body
+    }
+
+    private func answer<Answer: Decodable>(to request: URLRequest) async throws -> Answer {
+        try JSONDecoder().decode(Answer.self, from: await send(request))
+    }
+
+    func find<Answer: Decodable>(_ path: String) async throws -> Answer? {
+        do {
+            return try await answer(to: request("GET", path)) as Answer
+        } catch let refusal as Refusal where refusal.status == 404 {
+            return nil
+        }
+    }
+}
+
+public struct Record<Value: Decodable>: Decodable {
+    public var value: Value
+    public var version: Int
+    /// Milliseconds since 1970.
+    public var timestamp: Int64
+    public var owner: String?
+    public var expiresAt: Int64?
+
+    enum CodingKeys: String, CodingKey {
+        case value, version, timestamp, owner
+        case expiresAt = "expires_at"
+    }
+}
+
+extension Record: Sendable where Value: Sendable {}
+
+/// The node's answer to a request that it did not carry out.
+public struct Refusal: LocalizedError, Sendable {
+    public var status: Int
+    public var message: String
+    public var errorDescription: String? { message }
+
+    init(status: Int, body: Data) {
+        struct Said: Decodable { var error: String }
+        self.status = status
+        message =
+            (try? JSONDecoder().decode(Said.self, from: body))?.error ?? "HTTP status \(status)"
+    }
+}

@@ -1,0 +1,96 @@
+import Foundation
+import Needletail
+import Testing
+
+@Suite(.serialized, .timeLimit(.minutes(2)), .enabled(if: Node.address != nil, "needs a node"))
+struct ClientTests {
+    let client: Client
+
+    init() throws { client = try Node.client() }
+
+    @Test("writes, reads and deletes a record")
+    func records() async throws {
+        struct Flight: Codable, Equatable { var gate: String }
+        let written = try await client.put("swift", "a/b ü?", Flight(gate: "B44"), ttl: "1h")
+        #expect(written.version == 1 && written.owner == "swift" && written.expiresAt != nil)
+        #expect(try await client.get("swift", "a/b ü?")?.value == Flight(gate: "B44"))
+        let late = await #expect(throws: Refusal.self) {
+            try await client.put("swift", "a/b ü?", 1, ifVersion: 7)
+        }
+        #expect(late?.status == 412)
+        try await client.delete("swift", "a/b ü?")
+        #expect(try await client.get("swift", "a/b ü?", as: Flight.self) == nil)
+    }
+
+    @Test("gets only what changed after a drain, a kill and a cut")
+    func restarts() async throws {
+        for key in ["r1", "r2", "r3"] { try await client.put("swift", key, 1) }
+        var events = client.watch("swift/r*").makeAsyncIterator()
+        #expect(try await events.texts(3).sorted() == ["+r1=1", "+r2=1", "+r3=1"])
+        for (round, fault) in zip(2..., ["drain", "kill", "cut"]) {
+            try await Node.cause(fault)
+            try await client.put("swift", "r1", round)
+            try await client.delete("swift", "r3")
+            #expect(try await events.texts(2).sorted() == ["r1=\(round)", "r3 deleted"])
+            try await client.put("swift", "r3", round)
+            #expect(try await events.text() == "r3=\(round)")
+        }
+        try await client.publish("swift", "r9", 9)
+        #expect(try await events.text() == "r9=9")
+    }
+
+    @Test("follows a log through a kill, and gets each entry once")
+    func logs() async throws {
+        for number in 1...5 { try await client.append("swift", "log", number) }
+        var entries = client.follow("swift", "log", from: .last(2)).makeAsyncIterator()
+        #expect(try await entries.texts(2) == ["+log=4", "+log=5"])
+        let sixth = try await client.append("swift", "log", 6)
+        #expect(try await entries.text() == "log=6")
+        try await Node.cause("kill")
+        for number in 7...8 { try await client.append("swift", "log", number) }
+        #expect(try await entries.texts(2) == ["log=7", "log=8"])
+        try await client.append("swift", "log", 9, keep: 1)
+        var late = client.follow("swift", "log", from: .after(sixth)).makeAsyncIterator()
+        #expect(try await late.texts(2) == ["log reset", "+log=9"])
+    }
+
+    @Test("goes on with the next token, and holds a key")
+    func tokens() async throws {
+        try await Node.cause("close/swiftx")
+        let closed = Client(try #require(Node.address))
+        let refusal = await #expect(throws: Refusal.self) {
+            for try await _ in closed.watch("swiftx/*") {}
+        }
+        #expect(refusal?.status == 401)
+        var events = client.watch("swiftx/*", holding: ["swiftx/me"]).makeAsyncIterator()
+        let held = try await events.next()
+        #expect(try held?.value() == true && held?.key == "me")
+        // Longer than the first token lasts.
+        try await Task.sleep(for: .seconds(4))
+        try await client.put("swiftx", "k", 1)
+        #expect(try await events.text() == "k=1")
+    }
+
+    @Test("notices a network that is gone without a word")
+    func silence() async throws {
+        var client = Client(try #require(Node.address))
+        client.silence = 2
+        try await self.client.put("swift", "w", 1)
+        var events = client.watch("swift/w").makeAsyncIterator()
+        #expect(try await events.text() == "+w=1")
+        // Heartbeats keep it open for longer than `silence`.
+        try await Task.sleep(for: .seconds(3))
+        try await Node.cause("silence")
+        try await Node.cause("put/swift/w/2")
+        #expect(try await events.text() == "w=2")
+        try await Node.cause("cut")
+    }
+
+    @Test("ends when its task is cancelled")
+    func cancelling() async throws {
+        let watching = Task { [client] in for try await _ in client.watch("swift/none") {} }
+        try await Task.sleep(for: .milliseconds(200))
+        watching.cancel()
+        await #expect(throws: CancellationError.self) { try await watching.value }
+    }
+}
