@@ -25,6 +25,9 @@ static const unsigned char openapi_json[] = {
 static const unsigned char needletail_d_ts[] = {
 #embed "../../clients/javascript/needletail.d.ts"
 };
+static const unsigned char service_worker_js[] = {
+#embed "../../clients/javascript/service-worker.js"
+};
 static const unsigned char needletail_py[] = {
 #embed "../../clients/python/needletail.py"
 };
@@ -93,6 +96,12 @@ static const unsigned char view_api_keys_js[] = {
 };
 static const unsigned char view_cluster_js[] = {
 #embed "files/console/views/cluster.js"
+};
+static const unsigned char view_hooks_js[] = {
+#embed "files/console/views/hooks.js"
+};
+static const unsigned char view_log_js[] = {
+#embed "files/console/views/log.js"
 };
 static const unsigned char view_keys_js[] = {
 #embed "files/console/views/keys.js"
@@ -267,6 +276,7 @@ static const struct ConsoleFile files[] = {
     FILE("/needletail.js", SCRIPT, needletail_js),
     FILE("/openapi.json", JSON, openapi_json),
     FILE("/assets/needletail.d.ts", TEXT, needletail_d_ts),
+    FILE("/assets/service-worker.js", TEXT, service_worker_js),
     FILE("/assets/needletail.py", TEXT, needletail_py),
     FILE("/assets/style.css", STYLE, style_css),
     FILE("/assets/logo.svg", PICTURE, logo_svg),
@@ -290,6 +300,8 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/console/views/admin.js", SCRIPT, view_admin_js),
     FILE("/assets/console/views/api-keys.js", SCRIPT, view_api_keys_js),
     FILE("/assets/console/views/cluster.js", SCRIPT, view_cluster_js),
+    FILE("/assets/console/views/hooks.js", SCRIPT, view_hooks_js),
+    FILE("/assets/console/views/log.js", SCRIPT, view_log_js),
     FILE("/assets/console/views/keys.js", SCRIPT, view_keys_js),
     FILE("/assets/console/views/live.js", SCRIPT, view_live_js),
     FILE("/assets/console/views/one-key.js", SCRIPT, view_one_key_js),

@@ -298,6 +298,26 @@ async def the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
         await console.sees("C16", ".grid")
 
 
+async def the_admin_follows_a_log_and_sees_why_a_hook_fails(browser, node):
+    token = admin_token(node)
+    hook = {"topics": ["inbox/*"], "url": f"http://127.0.0.1:{free_port()}/inbox"}
+    assert node.ask("PUT", "/hooks/backend", hook, token)[0] == 201
+    assert node.ask("POST", "/inbox/append/alice", {"value": {"title": ATTACKS[1]}}, token)[0] == 201
+    async with as_admin(browser, node, "keys/inbox") as console:
+        await console.sees(ATTACKS[1], ".entries")
+        await console.fill("[name=entry]", '"Lunch?"')
+        await console.click("Append")
+        await console.sees('"Lunch?"', ".entries")
+        await console.sees("a log of 2 entries", ".grid")
+        await console.shoot("log")
+        await console.click("Hooks")
+        await console.sees("1 hook cannot deliver.", "h1")
+        await console.shoot("hooks")
+        await console.click("Delete backend")
+        await console.click("Delete", ".end")
+        await console.sees("No hooks yet")
+
+
 async def the_keyboard_finds_a_key_among_thousands(browser, node):
     fill_table(node, "flights", 12_000)
     async with as_admin(browser, node, "keys") as console:
@@ -547,6 +567,7 @@ TESTS = [
     a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it,
     a_stranger_is_sent_to_the_login_and_told_what_is_wrong,
     the_admin_sees_what_redis_cli_changes_and_edits_keys,
+    the_admin_follows_a_log_and_sees_why_a_hook_fails,
     the_keyboard_finds_a_key_among_thousands,
     the_admin_closes_a_table_ends_a_connection_and_disables_a_user,
     markup_in_keys_values_names_and_addresses_stays_text,

@@ -9,8 +9,9 @@ export async function run({ client, node, direct, control }) {
       return request(...words)
     }
   }
-  const { watch } = client
-  const [get, put, patch, post, remove] = ['get', 'put', 'patch', 'post', 'delete'].map((name) => again(client[name]))
+  const { watch, follow, hold } = client
+  const [get, put, patch, post, remove, append, publish] =
+    ['get', 'put', 'patch', 'post', 'delete', 'append', 'publish'].map((name) => again(client[name]))
   const ask = async (what) => {
     const answer = await fetch(`${control}/${what}`, { method: 'POST' })
     if (!answer.ok) throw new Error(await answer.text())
@@ -48,7 +49,62 @@ export async function run({ client, node, direct, control }) {
     return { events, states, stop, until: (text) => until(() => events.includes(text), `${text} in ${events}`) }
   }
 
+  /// The same for a log: its values, and `closed` and `reset` among them.
+  function follower(name, from) {
+    const events = []
+    const stop = follow(`${node}/${table}/subscribe/${name}`, ({ value, initial }) => events.push(`${initial ? '+' : ''}${value}`),
+      { from, onState: (state) => /closed|reset/.test(state) && events.push(state) })
+    return { events, stop, until: (text) => until(() => events.includes(text), `${text} in ${events}`) }
+  }
+  const add = (name, value, query = '') => append(`${node}/${table}/append/${name}${query}`, value, { token })
+
   const tests = {
+    async 'follows a log from several places on one connection, and gets each entry once'() {
+      for (const value of [1, 2, 3]) await add('log/a', value)
+      const last = follower('log/a', -2)
+      await last.until('+3')
+      await add('log/a', 4)
+      await last.until('4')
+      const all = follower('log/a', 'start'), keys = listener(`/${table}/subscribe?prefix=log`)
+      await all.until('+4')
+      let next = 5
+      for (const trouble of ['kill', 'cut']) {
+        await ask(trouble)
+        await add('log/a', next)
+        await until(() => all.events.length === next && last.events.length === next - 1, 'the entry')
+        next++
+      }
+      equal(last.events, ['+2', '+3', '4', '5', '6'])
+      equal(all.events, ['+1', '+2', '+3', '+4', '5', '6'])
+      await post(`${node}/${table}/log/log/a`, undefined, { token, headers: { 'Stream-Closed': 'true' } })
+      await all.until('closed')
+      await remove(key('log/a'), { token })
+      await all.until('reset')
+      for (const one of [last, all, keys]) one.stop()
+    },
+
+    async 'says so when entries were dropped before they were read'() {
+      const { offset } = await add('short', 1)
+      for (const value of [2, 3, 4]) await add('short', value, '?keep=2')
+      const late = follower('short', offset), newest = follower('short', -1)
+      await late.until('+4')
+      await newest.until('+4')
+      equal([late.events, newest.events], [['reset', '+3', '+4'], ['+4']])
+      for (const one of [late, newest]) one.stop()
+    },
+
+    async 'holds a key until it is stopped, and passes on messages that are not stored'() {
+      const here = listener(`/${table}/subscribe/here`)
+      const stop = hold(key('here'), { token, linger: '2s', whileHidden: true })
+      await until(() => here.events.length, 'the held key')
+      await publish(`${node}/${table}/publish/here`, 'typing', { token })
+      await here.until('here="typing"')
+      stop()
+      await here.until('here Expired')
+      equal(here.events.length, 3)
+      here.stop()
+    },
+
     async 'writes, reads, changes and deletes a record'() {
       equal((await put(key('a%2Fb'), { n: 1 }, { token })).version, 1)
       equal((await patch(key('a%2Fb'), { m: 2 }, { token: await token() })).value, { n: 1, m: 2 })

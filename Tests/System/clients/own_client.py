@@ -2,14 +2,17 @@
 import pathlib
 import queue
 import random
+import shutil
+import subprocess
 import sys
+import tempfile
 import threading
 
 from node import name_of, report
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3] / "clients" / "python"))
 import needletail  # noqa: E402
-from needletail import Refused, delete, get, patch, post, put, watch  # noqa: E402
+from needletail import Refused, append, delete, follow, get, patch, post, put, watch  # noqa: E402
 
 LIMIT = 30
 
@@ -111,7 +114,31 @@ def run(node, trouble):
         closed.events.append(closed.unread.get(timeout=LIMIT))
         assert closed.events[0].endswith("k=1")
 
+    def follows_a_log_through_a_kill_until_it_is_closed():
+        log, resets = f"{node}/{table}/subscribe/log", []
+
+        def add(value, query=""):
+            return append(f"{node}/{table}/append/log{query}", value, token)["offset"]
+
+        first, _, _ = add(1), add(2), add(3)
+        entries = follow(log, -2)
+        assert [next(entries)["value"] for _ in range(2)] == [2, 3]
+        trouble(["kill"])
+        add(4, "?keep=2")
+        post(f"{node}/{table}/log/log", None, token, {"Stream-Closed": "true"})
+        assert [entry["value"] for entry in entries] == [4]
+        assert [entry["value"] for entry in follow(log, first, on_reset=lambda: resets.append(1))] == [3, 4]
+        assert resets == [1]
+
+    def is_installed_by_pip_from_its_folder():
+        with tempfile.TemporaryDirectory() as place:
+            shutil.copytree(pathlib.Path(needletail.__file__).parent, place + "/source")
+            subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--target", place, place + "/source"],
+                           check=True, capture_output=True)
+            subprocess.run([sys.executable, "-c", "from needletail import follow"], cwd=place, check=True)
+
     for test in [
+            follows_a_log_through_a_kill_until_it_is_closed, is_installed_by_pip_from_its_folder,
             writes_reads_changes_and_deletes_a_record, reaches_the_present_state_after_drains_kills_and_cuts,
             stores_for_a_while_counts_and_deletes_by_prefix_and_watches_a_key_with_slashes,
             notices_a_network_that_is_gone_without_a_word,

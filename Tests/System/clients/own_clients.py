@@ -1,5 +1,5 @@
-"""Needletail's own clients, in node, Chromium, Firefox and Python, against a node that restarts,
-drops its connections and goes silent: own_clients.py [node|chromium|firefox|python…]
+"""Needletail's own clients, in node, Chromium, Firefox, Python and Swift, against a node that restarts,
+drops its connections and goes silent: own_clients.py [node|chromium|firefox|python|swift…]
 
 The page and node's script run the same tests, `own_client.mjs`, and ask this program for the trouble.
 """
@@ -8,6 +8,7 @@ import json
 import os
 import pathlib
 import queue
+import re
 import shutil
 import signal
 import subprocess
@@ -41,6 +42,9 @@ def close_table(name):
 def trouble(words):
     if words[0] == "close":
         close_table(words[1])
+    elif words[0] == "put":
+        admin = node.ask("POST", "/auth/admin", {"secret": "the operator's"})[1]["token"]
+        assert node.ask("PUT", f"/{words[1]}/key/{words[2]}", {"value": int(words[3])}, admin)[0] < 300
     else:
         {"drain": node.restart, "kill": lambda: node.restart(signal.SIGKILL), "cut": relay.cut,
          "silence": relay.silence}[words[0]]()
@@ -147,7 +151,20 @@ def in_python():
     own_client.run(through, trouble)
 
 
-places = {"node": in_node, "chromium": in_chromium, "firefox": in_firefox, "python": in_python}
+def in_swift():
+    top = HERE.parents[2]
+    done = subprocess.run(
+        ["swift", "test", "--package-path", top / "clients/swift", "--scratch-path", top / ".build/swift-client"],
+        env={**os.environ, "NODE": through, "CONTROL": control, "NO_COLOR": "1"}, text=True,
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    passed = re.findall(r'Test "(.*)" passed', done.stdout)
+    for name in passed:
+        report(f"the Swift client {name}")
+    if done.returncode or not passed:
+        report("the Swift client passes its tests", AssertionError(done.stdout[-5000:]))
+
+
+places = {"node": in_node, "chromium": in_chromium, "firefox": in_firefox, "python": in_python, "swift": in_swift}
 programs = {"firefox": "firefox-esr", "python": "python3"}
 try:
     for place in sys.argv[1:] or places:

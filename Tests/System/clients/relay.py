@@ -11,6 +11,8 @@ class Relay:
         self.target = port
         self.port = free_port()
         self.links = set()
+        #: The bytes that clients got.
+        self.received = 0
         self.listener = socket.create_server(("127.0.0.1", self.port))
         threading.Thread(target=self.accept, daemon=True).start()
 
@@ -33,6 +35,7 @@ class Relay:
                 # What is silenced stays open, as when a laptop's network is gone.
                 if not link.silent:
                     sink.sendall(piece)
+                    self.received += len(piece) if sink is link.near else 0
         except OSError:
             pass
         if not link.silent or source is link.near:

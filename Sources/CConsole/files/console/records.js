@@ -89,10 +89,11 @@ export class Records {
       this.values.clear()
       this.#start()
     }
-    const exists = event === 'Updated'
+    if (event === 'Published') return
+    const exists = ['Updated', 'Appended', 'Closed'].includes(event)
     this.#changes.set(key, exists)
-    // A long collection comes without its value.
-    if (exists && !(record && ('value' in record || record.too_long))) return this.#outdated.add(key)
+    // A long collection comes without its value, and a log's entry without its record.
+    if (exists && !(event === 'Updated' && record && ('value' in record || record.too_long))) return this.#outdated.add(key)
     this.#outdated.delete(key)
     if (this.isOwn && !exists) this.values.delete(key)
     else this.values.set(key, exists ? record : null)

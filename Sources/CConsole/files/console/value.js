@@ -37,6 +37,11 @@ function draw(value, old, isLit, room, indent) {
 export function drawValue(record, before, isWide) {
   if (record.too_long) return h('span.k', 'Too large to show. Redis clients can read it.')
   if (!('value' in record)) return h('span.k', 'changed')
+  if (record.type === 'log') {
+    const { count: entries, bytes: size, closed } = record.value
+    return h('span', h('span.k', closed ? 'a closed log of ' : 'a log of '),
+      h(`span.n${before !== undefined ? '.now' : ''}`, `${number(entries)} ${entries === 1 ? 'entry' : 'entries'}`), h('span.k', `, ${bytes(size)}`))
+  }
   const shown = draw(record.value, before?.value, before !== undefined, { ...isWide ? inPanel : inRow }, '')
   if (!record.encoding) return shown
   return h('span', h('span.k', `${bytes(Math.floor(record.value.replace(/=+$/, '').length * 3 / 4))} in base64 `), shown)
@@ -51,6 +56,7 @@ export function describe({ event, value: record, changes }, before) {
   if (changes) return some(Object.keys(changes), (name) => changes[name] === null ? 'removed' : brief(changes[name]))
   const value = record?.value, old = before?.value
   if (value === undefined || record.encoding) return 'written'
+  if (record.type === 'log') return 'a log'
   if (isPlain(value)) return old === undefined ? brief(value) : `${brief(old)} → ${brief(value)}`
   if (Array.isArray(value)) return `a list of ${number(value.length)}`
   if (old === undefined) return some(Object.keys(value), (name) => brief(value[name])) || 'written'

@@ -4,6 +4,7 @@ import { button, choice, guarded, h, say } from '../parts.js'
 import { ownSpace, pathOf } from '../records.js'
 import { describe, drawValue } from '../value.js'
 import { clip, clock, count, moment, now } from '../words.js'
+import { logEntries } from './log.js'
 
 const eventsShown = 6
 // A text field with more than this makes the page slow.
@@ -86,11 +87,11 @@ function editor(table, key, draft, done) {
 }
 
 export function keyPanel(table, signal, { onBack, onSaved }) {
-  let key, shown, events = [], hasNews = false, saidAt = 0, editing = null
+  let key, shown, events = [], hasNews = false, saidAt = 0, editing = null, following = null
   const title = h('h2.m.lead', { tabindex: -1 }), listeners = h('small'), value = h('pre.json'), form = h('div')
   const actions = h('div.row'), why = h('p.dim'), facts = h('dl.facts'), log = h('tbody'), spoken = h('p.sr', { role: 'status' })
   const history = h('section', h('h2', 'Last events'), h('table.events', log))
-  const details = h('div.stack', actions, why, facts, history)
+  const entries = h('div'), details = h('div.stack', actions, why, facts, entries, history)
   const panel = h('aside.one.stack', { 'aria-label': 'The open key' },
     button('Back to the keys', onBack, '.back'), h('div', title, listeners), value, form, details, spoken)
   const nameOf = () => table === ownSpace ? key : `${table}/${key}`
@@ -144,7 +145,9 @@ export function keyPanel(table, signal, { onBack, onSaved }) {
     value.hidden = listeners.hidden = isNew || key === undefined
     details.hidden = Boolean(editing) || key === undefined
     actions.hidden = facts.hidden = !shown
-    history.hidden = !events.length
+    entries.hidden = !(edit.hidden = Boolean(following))
+    history.hidden = !events.length || Boolean(following)
+    if (following) entries.firstChild.form.hidden = shown.value.closed
     say(why, shown?.too_long ? 'A value of this size can be changed only by a Redis client.'
       : shown?.encoding && table !== ownSpace ? 'These bytes are not text, so only a Redis client can change them.' : '')
     why.hidden = !(edit.disabled = why.textContent !== '')
@@ -184,6 +187,12 @@ export function keyPanel(table, signal, { onBack, onSaved }) {
         : h('span.k', record === null ? 'This key does not exist now.' : '…'))
     }
     shown = record
+    const isLog = record?.type === 'log' && table !== ownSpace
+    if (isOther || !isLog) following = following?.abort()
+    if (isLog && !following) {
+      following = new AbortController()
+      entries.replaceChildren(logEntries(table, key, AbortSignal.any([signal, following.signal])))
+    }
     facts.replaceChildren(...Object.entries(!record ? {} : {
       Version: record.version, Changed: moment(record.timestamp), Owner: record.owner ?? 'nobody',
       Expires: record.expires_at ? moment(record.expires_at) : 'never',

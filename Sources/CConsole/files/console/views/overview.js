@@ -96,7 +96,8 @@ function justChanged(signal, space) {
   made.start = () => say(waiting, 'Listening. The next change appears here.')
   made.hear = (event) => {
     if (event.initial) return
-    const name = space ? event.key : `${event.table}/${event.key}`, before = newest.get(name)?.event.value
+    const name = space ? event.key : `${event.table}/${event.key}`, last = newest.get(name)?.event
+    const before = last?.event === 'Updated' ? last.value : undefined
     newest.delete(name)
     newest.set(name, { event, before, time: now() })
     if (newest.size > changesKept) newest.delete(newest.keys().next().value)
