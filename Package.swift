@@ -78,6 +78,7 @@ let package = Package(
         .target(name: "CConsole", exclude: ["files"]),
         .target(name: "CGlibc"),
         .target(name: "CPostgres"),
+        .target(name: "CCurl"),
         .target(
             name: "CScripts", cSettings: [.unsafeFlags(["-O2"])],
             linkerSettings: [.linkedLibrary(":liblua5.1.a")]),
@@ -101,11 +102,15 @@ let package = Package(
             ["Buffers", "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "Cluster"]),
         module("RedisCommands", ["Storage", "Buffers", "Invariant", "CScripts"]),
         module("HTTPAPI", ["Invariant", "Wire", "Keyspace", "Identity", "Compression"]),
+        module("Hooks", ["HTTPAPI", "Wire", "Keyspace", "Identity"], small),
         module("Accounts", ["Storage", "CPostgres"]),
         module("Replication", ["Engine", "Journal", "Options"], small),
         module(
             "Node",
-            ["RedisCommands", "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2", "CConsole"]),
+            [
+                "RedisCommands", "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2", "CConsole",
+                "Hooks", "CCurl",
+            ]),
         program("needletail", ["Node", "Options", "CGlibc"]),
 
         // The other two programs.

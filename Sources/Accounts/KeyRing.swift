@@ -74,6 +74,14 @@ public final class KeyRing: Sendable {
 
     public func key(_ id: Identifier) -> StoredKey? { state.withLock { $0.keys[id]?.key } }
 
+    /// Whether a key exists and has not expired, and its user is not disabled.
+    public func isInForce(_ id: Identifier, atMs nowMs: UInt64) -> Bool {
+        state.withLock { state in
+            guard let key = state.keys[id]?.key else { return false }
+            return key.isInForce(atMs: nowMs) && !state.shutOut.contains(key.user)
+        }
+    }
+
     var identifiers: Set<Identifier> { Set(state.withLock { Array($0.keys.keys) }) }
 
     /// A user's keys, the oldest first.

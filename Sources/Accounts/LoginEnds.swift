@@ -90,6 +90,8 @@ public final class LoginEnds: Sendable {
         }
     }
 
+    public func era(of user: Identifier) -> EndedLogins.Era { read { $0.era(of: user) } }
+
     func end(key: StoredKey) { state.withLock { note(.login(key.id.low), .user(key.user), &$0) } }
 
     func endApplicationKey() { state.withLock { note(.applicationKey, .applicationKey, &$0) } }

@@ -11,6 +11,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
     case login, signup, session, renewal, logout, password, users, user
     case apiKeys, apiKey, usage, usageStats
     case ownRecord, ownKeys, ownStream, ownStreams
+    case hooks, hook, allHooks, anyHook, pushKey
     case home, page
     case health, ready, metrics, stats, membership
     case snapshot, backup, tables, connections, connection
@@ -25,6 +26,8 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case writer
         /// A user who logged in here, acting on their own account.
         case person
+        /// Any valid token or API key.
+        case signedIn
         case admin
     }
 
@@ -57,6 +60,10 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case refreshToken
         /// `{"name":"…"}`
         case apiKey
+        /// `{"topics":[…],"url":"…"}`
+        case hook
+        /// `{"seen":"…","offset":"…"}`
+        case seen
         /// Anything.
         case bytes
         /// `{"sealed":"…"}`
@@ -238,6 +245,31 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/apikeys/{id}",
                 delete: Operation(summary: "Delete an API key", access: .person))
+        case .hooks:
+            Row(
+                path: "/hooks",
+                get: Operation(
+                    summary: "List one's hooks", takes: [.limit, .cursor], access: .signedIn))
+        case .hook:
+            Row(
+                path: "/hooks/{name}",
+                get: Operation(summary: "Read a hook, and what it owes", access: .signedIn),
+                put: Operation(
+                    summary: "Make a webhook or a push hook", body: .hook, access: .signedIn),
+                post: Operation(
+                    summary: "Say that a log's entries were seen", body: .seen, access: .signedIn),
+                delete: Operation(summary: "Delete a hook", access: .signedIn))
+        case .allHooks:
+            Row(
+                path: "/admin/hooks",
+                get: Operation(
+                    summary: "List everybody's hooks", takes: [.limit, .cursor], access: .admin))
+        case .anyHook:
+            Row(
+                path: "/admin/hooks/{id}",
+                delete: Operation(summary: "Delete anybody's hook", access: .admin))
+        case .pushKey:
+            Row(path: "/push-key", get: Operation(summary: "The public key for Web Push"))
         case .usage:
             Row(
                 path: "/usage",
@@ -369,6 +401,8 @@ public enum Route: UInt8, CaseIterable, Sendable {
         if let frequent = frequent(path) { return frequent }
         if path.begins(with: "/admin/users/") { return .user }
         if path.begins(with: "/admin/connections/") { return .connection }
+        if path.begins(with: "/admin/hooks/") { return .anyHook }
+        if path.begins(with: "/hooks/") { return .hook }
         if path.begins(with: "/apikeys/") { return .apiKey }
         for route in allCases where path.equals(route.row.path) { return route }
         return nil

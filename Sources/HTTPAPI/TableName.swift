@@ -57,7 +57,7 @@ public enum TableName {
             || word == packed("ready") || word == packed("metrics") || word == packed("stats")
             || word == packed("admin") || word == packed("cluster") || word == packed("store")
             || word == packed("assets") || word == packed("docs") || word == packed("password")
-            || word == packed("file")
+            || word == packed("file") || word == packed("hooks") || word == packed("push-key")
     }
 
     @inline(never)

@@ -68,6 +68,24 @@ public struct EndedLogins: ~Copyable {
         return Identifier(high: Self.tagMarker << 32 | UInt64(tag), low: random.low)
     }
 
+    /// Changes with each new password of a user, and each end of all their logins.
+    public struct Era: Equatable, Sendable {
+        public let password: UInt32
+        public let loggedOutS: UInt64
+
+        public init(password: UInt32, loggedOutS: UInt64) {
+            (self.password, self.loggedOutS) = (password, loggedOutS)
+        }
+
+        public func hasEnded(by present: Era) -> Bool {
+            present.password != password || present.loggedOutS > loggedOutS
+        }
+    }
+
+    public func era(of user: Identifier) -> Era {
+        Era(password: passwordTags[user] ?? 0, loggedOutS: issuedUpToS[user] ?? 0)
+    }
+
     // MARK: Deciding
 
     /// The revocation of a login, or of all logins of a user. `lifetimeS` is the longest lifetime

@@ -97,7 +97,8 @@ public enum WebPush {
         code(of: use + [1], key: code(of: material, key: salt))
     }
 
-    private static func code(of message: [UInt8], key: [UInt8]) -> [UInt8] {
+    /// HMAC-SHA256.
+    public static func code(of message: [UInt8], key: [UInt8]) -> [UInt8] {
         var output: [UInt8] = []
         let expanded = unsafe HMACKey(key.span.bytes)
         unsafe expanded.code(of: message.span.bytes).append(to: &output)

@@ -132,7 +132,7 @@ extension Incoming {
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         value = unsafe Value(.json, none)
         version += 1
-        created = stamp
+        created = Record.expiry(of: stamp, atMs: expiresAt)
         expiresAt = 0
         isTombstone = true
     }

@@ -18,6 +18,9 @@ public struct Grants: Equatable, Hashable, Sendable {
 
     public init() {}
 
+    /// Takes the `bytes` of another list.
+    public init(packed: [UInt8]) { bytes = packed }
+
     public mutating func add(_ topic: [UInt8], for use: Use) {
         let isBeginning = topic.last == UInt8(ascii: "*")
         let count = topic.count - (isBeginning ? 1 : 0)

@@ -134,6 +134,15 @@ public struct Record: Equatable {
     /// Whether the record marks a deleted key. It has no value, but keeps the key's version.
     @inlinable public var isTombstone: Bool { has(Flag.tombstone) }
 
+    /// For the tombstone of a record that has expired: when that was. The tombstone has the record's
+    /// stamp, so this time is stored in place of the creation stamp.
+    public var expiry: Stamp? { isTombstone && created > stamp ? created : nil }
+
+    /// The `expiry` of a record with this stamp and `expiresAt`.
+    public static func expiry(of stamp: Stamp, atMs expiresAt: Int64) -> Stamp {
+        Stamp(milliseconds: max(expiresAt, stamp.milliseconds + 1), counter: 0, origin: 0)
+    }
+
     // MARK: Layout
 
     @usableFromInline enum Flag {

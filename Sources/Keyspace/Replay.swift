@@ -105,13 +105,21 @@ extension Keyspace {
         _ incoming: borrowing Incoming, over ref: Ref, at now: Int64
     ) -> Record? {
         let key = incoming.key
+        var ref = ref
+        if ref != 0, incoming.created > incoming.stamp || records[ref].expiry != nil {
+            // A tombstone with an expiry has another size.
+            if !records[ref].isTombstone { detach(ref) }
+            index.remove(key.hash, ref, &pages)
+            arena.markDead(ref, records[ref])
+            ref = 0
+        }
         if ref != 0, !records[ref].isTombstone {
             return bury(
                 ref, key.hash, version: incoming.version, stamp: incoming.stamp, at: now)
         }
         var head = Record.Head()
         head.stamp = incoming.stamp
-        head.created = incoming.stamp
+        head.created = max(incoming.created, incoming.stamp)
         head.version = min(incoming.version, Record.versionMax)
         head.owner = incoming.owner
         head.table = key.table

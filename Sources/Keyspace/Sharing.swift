@@ -92,12 +92,14 @@ extension Keyspace {
     }
 
     /// Drops at most `budget` tombstones that every node has: those up to `stamp`. Returns true if
-    /// more remain.
-    public mutating func dropTombstones(upTo stamp: Stamp, budget: Int) -> Bool {
+    /// more remain. Those that were made after `madeByMs` stay.
+    public mutating func dropTombstones(upTo stamp: Stamp, madeByMs: Int64 = .max, budget: Int)
+        -> Bool
+    {
         begin(expecting: 0)
         unsafe logNotes.pointee.horizon = max(stamp, logNotes.pointee.horizon)
         var left = budget
-        while let oldest = tombstones.oldest, oldest.stamp <= stamp {
+        while let oldest = tombstones.oldest, oldest.stamp <= stamp, oldest.sinceMs <= madeByMs {
             guard left > 0 else { return true }
             forgetOldestTombstone()
             left -= 1

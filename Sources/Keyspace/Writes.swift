@@ -141,7 +141,8 @@ extension Keyspace {
         // logged.
         let stamp = records[ref].stamp
         let version = min(records[ref].version + 1, Record.versionMax)
-        let tombstone = bury(ref, hash, version: version, stamp: stamp, at: now)
+        let expiry = Record.expiry(of: stamp, atMs: records[ref].expiresAt)
+        let tombstone = bury(ref, hash, version: version, stamp: stamp, expiry: expiry, at: now)
         note(.expired, tombstone, version: version, stamp: stamp, logged: false)
     }
 
@@ -326,13 +327,15 @@ extension Keyspace {
     /// record's tombstone gets a separate block. If there is no room for it, no tombstone is left
     /// and the dead record is returned.
     mutating func bury(
-        _ ref: Ref, _ hash: UInt64, version: UInt64, stamp: Stamp, at now: Int64
+        _ ref: Ref, _ hash: UInt64, version: UInt64, stamp: Stamp, expiry: Stamp? = nil,
+        at now: Int64
     ) -> Record {
         let old = records[ref]
         detach(ref)
         var head = Record.Head()
         head.stamp = stamp
-        head.created = stamp
+        // The expiry takes the room of the record's `expiresAt`.
+        head.created = expiry ?? stamp
         head.version = version
         head.owner = old.owner
         head.table = old.table

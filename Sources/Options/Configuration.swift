@@ -81,6 +81,8 @@ public struct Configuration: Sendable {
     public var tokenKeys: String?
     public var tokenIssuer: String?
     public var tokenAudience: String?
+    public var pushContact: String?
+    public var pushNetworks: [String] = []
 
     // HTTP limits.
     public var headerBytesMax = 0

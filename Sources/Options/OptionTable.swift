@@ -140,6 +140,19 @@ extension Option {
             doc: "The most HTTP requests and /ws messages of one user, or of one address without "
                 + "a token: N per period, BURST at once; 429 over it."),
         Option(
+            "push-contact", .node,
+            .text(
+                "URL", "mailto:ADDRESS or https://…",
+                where: {
+                    ($0.hasPrefix("mailto:") || $0.hasPrefix("https://"))
+                        && (9...256).contains($0.utf8.count)
+                }
+            ) { $0.pushContact = $1 }, default: .none,
+            doc: "Turns Web Push on. Push services can reach you at this address."),
+        Option(
+            "push-allow", .node, .networks { $0.pushNetworks = $1 }, default: .none,
+            doc: "Networks that pushes may reach although they are not public, also over http."),
+        Option(
             "heartbeat", .node, .duration(100...3_600_000) { $0.heartbeatMs = $1 },
             default: .value("15s"),
             doc: "The time between comments on a quiet stream. They keep proxies from closing "

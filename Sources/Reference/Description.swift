@@ -7,6 +7,7 @@ public struct PathDescription: Sendable {
     public enum Group: String, CaseIterable, Sendable {
         case records = "Records"
         case updates = "Live updates"
+        case hooks = "Webhooks and Web Push"
         case tables = "Tables"
         case service = "A space of your own"
         case accounts = "Accounts"

@@ -11,7 +11,7 @@ public enum Paths {
         login, signup, session, renewal, apiKeys, apiKey, users, oneUser, health, ready, metrics,
         stats, membership, connections, connection,
         snapshot, backup, join,
-        password, logout,
+        password, logout, hook, hooks, allHooks, anyHook, pushKey,
     ]
 }
 
@@ -22,7 +22,7 @@ extension Parameter {
         name: "table", place: .path,
         text: "Made by its first record. 1 to 128 letters, digits, dots, dashes and underscores.",
         schema:
-            ##"{"type":"string","pattern":"^(?!(key|auth|signup|login|logout|token|apikeys|usage|v1|subscribe|ws|client|membership|health|ready|metrics|stats|admin|dashboard|cluster|store|docs|password|file|needletail.js|openapi.json|assets|favicon.ico|robots.txt)$)[A-Za-z0-9-][A-Za-z0-9._-]{0,127}$"}"##,
+            ##"{"type":"string","pattern":"^(?!(key|auth|signup|login|logout|token|apikeys|usage|v1|subscribe|ws|client|membership|health|ready|metrics|stats|admin|dashboard|cluster|store|docs|password|file|hooks|push-key|needletail.js|openapi.json|assets|favicon.ico|robots.txt)$)[A-Za-z0-9-][A-Za-z0-9._-]{0,127}$"}"##,
         isRequired: true)
     static let key = Parameter(
         name: "key", place: .path,

@@ -48,7 +48,7 @@ extension Operation {
     }
 
     /// A record's value is wrapped in `{"value":…}`. A table's rules are sent unwrapped.
-    private var wrapsValue: Bool { name != "putTable" }
+    private var wrapsValue: Bool { name != "putTable" && name != "putHook" }
 
     /// Turns JSON into Python. Only `true`, `false` and `null` differ.
     private static func inPython(_ json: String) -> String {

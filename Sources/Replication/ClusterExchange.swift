@@ -39,6 +39,8 @@ public import Synchronization
         case home(hasMajority: Bool, after: Stamp)
         /// Why writes are held up; nil: they are not. It overtakes the other parcels.
         case block(WriteBlock?)
+        /// There is work for the hooks. Sent to shard 0, by any thread. It overtakes the other parcels.
+        case hooks
         /// See `WriteLease.Output.overtaken`.
         case overtaken
         /// A member was last heard at this time of day, or is heard again.

@@ -10,6 +10,8 @@ public struct ChangedKey {
         case filled
         /// For tracking. `writer` is the id of the connection that changed the key; 0: none.
         case changed(writer: UInt64)
+        /// `Store.hooked` has changes. This entry has no key.
+        case hooked
         /// The queue was full, so any key may have changed. This entry has no key.
         case overflow
     }
@@ -58,7 +60,24 @@ public struct ChangedKey {
     }
 }
 
+/// Who needs to hear of a shard's changes. They share a byte, so that a write checks them at once.
+struct Watchers: OptionSet {
+    let rawValue: UInt8
+
+    static var blockedClients: Watchers { Watchers(rawValue: 1) }
+    static var hooks: Watchers { Watchers(rawValue: 2) }
+}
+
 extension Store {
+    /// Whether clients may be waiting for elements of this shard's keys.
+    public var hasBlockedClients: Bool {
+        get { watchers.contains(.blockedClients) }
+        set {
+            watchers =
+                newValue ? watchers.union(.blockedClients) : watchers.subtracting(.blockedClients)
+        }
+    }
+
     /// The value of `commandClient` between Redis commands.
     @inlinable public static var noCommand: UInt64 { .max }
 
@@ -74,7 +93,7 @@ extension Store {
     @inlinable @inline(__always)
     public var hasTrackers: Bool { unsafe shared.pointee.trackers.load(ordering: .relaxed) != 0 }
 
-    var isWatched: Bool { notifies || hasBlockedClients || hasTrackers }
+    var isWatched: Bool { notifies || !watchers.isEmpty || hasTrackers }
 
     @inlinable @inline(__always)
     public var hasChangedKeys: Bool { !changedKeys.isEmpty }
@@ -110,6 +129,7 @@ extension Store {
     mutating func queue(_ change: Change) {
         let (key, table, owner) = unsafe (change.record.key, change.table, change.record.owner)
         if table == ReservedTable.logs { return }
+        if watchers.contains(.hooks) { queueForHooks(change) }
         if notifies { queueEvents(of: change) }
         if hasBlockedClients, mayUnblock(change) {
             unsafe changedKeys.append(.filled, key, in: table, of: owner)

@@ -27,11 +27,13 @@ public enum ReservedTable {
     @inlinable public static var logs: TableNumber { LogParts.table }
     /// A held key and a node → `HoldMark`.
     @inlinable public static var holds: TableNumber { 8 }
-    @inlinable public static var count: TableNumber { 9 }
+    /// Hooks, what they owe, and the key of Web Push; see `HookRecord`.
+    @inlinable public static var hooks: TableNumber { 9 }
+    @inlinable public static var count: TableNumber { 10 }
 
     private static let names: [StaticString] = [
         "_accounts", "_tables", "_owners", "_cleared", "_logins", "_apikeys",
-        "_usage", "_logs", "_holds",
+        "_usage", "_logs", "_holds", "_hooks",
     ]
 
     public static func name(_ table: TableNumber) -> [UInt8] { Array("\(names[Int(table)])".utf8) }

@@ -90,12 +90,12 @@ public import Synchronization
     /// The id of the connection whose Redis command is running, or `noCommand`. A command names its
     /// own events.
     public var commandClient = Store.noCommand
-    /// Whether clients may be waiting for elements of this shard's keys.
-    public var hasBlockedClients = false
-    /// Some of them may be in XREADGROUP, which fails when its stream is gone.
+    var watchers: Watchers = []
+    /// Some of the blocked clients may be in XREADGROUP, which fails when its stream is gone.
     public var hasBlockedConsumers = false
     /// The owner of the record that changed last, while keyspace notifications are on.
     var changedOwner = RecordOwner.anonymous
+    public var hooked = HookedChanges()
 
     /// `wakers` has an element for each shard.
     public init(

@@ -63,7 +63,7 @@ import Wire
         case .anyone: .anyone
         case .reader: .readers
         case .writer: .owner
-        case .person: .signedIn
+        case .person, .signedIn: .signedIn
         case .admin: .admin
         }
     }

@@ -133,7 +133,8 @@ struct Led: Equatable {
         "key", "auth", "signup", "login", "logout", "token", "apikeys", "usage", "v1",
         "subscribe", "ws", "client", "membership", "health", "ready", "metrics", "stats",
         "admin", "dashboard", "cluster", "store", "openapi.json", "assets",
-        "docs", "password", "file", "needletail.js", "favicon.ico", "robots.txt",
+        "docs", "password", "file", "hooks", "push-key", "needletail.js", "favicon.ico",
+        "robots.txt",
     ])
     func `a reserved name is no table`(_ name: String) {
         for path in ["/\(name)", "/\(name)/store", "/\(name)/key/k", "/\(name)/subscribe/k"] {

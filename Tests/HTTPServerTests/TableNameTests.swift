@@ -46,7 +46,7 @@ import Testing
         let reserved = """
             auth signup login logout token apikeys usage v1 subscribe ws client membership \
             health ready metrics stats admin dashboard cluster store openapi.json assets \
-            docs password file needletail.js favicon.ico robots.txt
+            docs password file hooks push-key needletail.js favicon.ico robots.txt
             """
         for name in reserved.split(separator: " ") {
             for spelling in [String(name), escapedWholly(String(name))] {

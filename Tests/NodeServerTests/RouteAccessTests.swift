@@ -32,6 +32,10 @@ import Wire
         case .user: ("/admin/users/alice", [])
         case .connection: ("/admin/connections/127.0.0.1:1", [])
         case .apiKey: ("/apikeys/some", [])
+        case .hook: ("/hooks/some", [])
+        case .anyHook: ("/admin/hooks/some", [])
+        case .hooks, .allHooks: (path, [])
+        case .pushKey: (path, ["GET"])
         case .ownRecord: ("/v1/kv/hers", [])
         case .ownStream: ("/v1/subscribe/hers", [])
         case .logout, .password, .users, .apiKeys, .usage, .usageStats, .ownKeys, .ownStreams,
@@ -74,7 +78,7 @@ import Wire
                 let refused: [Who] =
                     switch operation.access {
                     case .anyone: []
-                    case .person: [.nobody]
+                    case .person, .signedIn: [.nobody]
                     case .reader, .writer, .admin: Who.allCases.filter { $0 != .admin }
                     }
                 for who in refused {

@@ -26,6 +26,7 @@ private let arrows: [String: Set<String>] = [
         "Glibc", "Synchronization",
     ],
     "HTTPAPI": ["Invariant", "Wire", "Keyspace", "Identity", "Compression"],
+    "Hooks": ["HTTPAPI", "Wire", "Keyspace", "Identity"],
     "Accounts": [
         "Storage", "Machine", "Wire", "Keyspace", "Identity", "Options", "CPostgres", "Glibc",
         "Synchronization",
@@ -40,7 +41,7 @@ private let arrows: [String: Set<String>] = [
         "Storage",
         "Buffers",
         "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster",
-        "Options", "Compression", "HTTPAPI", "CConsole", "Accounts", "CScripts",
+        "Options", "Compression", "HTTPAPI", "CConsole", "Accounts", "CScripts", "Hooks", "CCurl",
         "Glibc", "Synchronization",
     ],
     "needletail": [
@@ -58,7 +59,7 @@ private let arrows: [String: Set<String>] = [
 /// be a clock, randomness, the environment or a socket is looked for by name.
 private let pure = [
     "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster", "Options", "Simulation",
-    "Compression", "HTTPAPI",
+    "Compression", "HTTPAPI", "Hooks",
 ]
 
 private let impure = [

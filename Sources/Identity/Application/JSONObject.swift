@@ -3,14 +3,14 @@ internal import Wire
 /// Looks up members by name in a small external JSON object, such as a token's claims.
 ///
 /// This is not on the hot path: a token is parsed once and the result is cached.
-struct JSONObject {
+public struct JSONObject {
     private let bytes: [UInt8]
     private var members: [(name: [UInt8], value: Range<Int>)] = []
 
     /// nil if the text is not an object or repeats a name, because parsers disagree on which
     /// duplicate counts (RFC 7519 section 4). The duplicate check is quadratic, so set `membersMax`
     /// for untrusted input.
-    init?(_ bytes: [UInt8], membersMax: Int = .max) {
+    public init?(_ bytes: [UInt8], membersMax: Int = .max) {
         self.bytes = bytes
         var found: [(name: [UInt8], value: Range<Int>)] = []
         let isWhole = unsafe bytes.withUnsafeBytes { raw in
@@ -33,10 +33,10 @@ struct JSONObject {
     }
 
     /// The member names, in source order.
-    var names: [String] { members.map { String(decoding: $0.name, as: UTF8.self) } }
+    public var names: [String] { members.map { String(decoding: $0.name, as: UTF8.self) } }
 
     /// A member's value as it was written.
-    subscript(_ name: String) -> [UInt8]? {
+    public subscript(_ name: String) -> [UInt8]? {
         let name = Array(name.utf8)
         return members.first { $0.name == name }.map { Array(bytes[$0.value]) }
     }
@@ -44,7 +44,7 @@ struct JSONObject {
     func has(_ name: String) -> Bool { self[name] != nil }
 
     /// The decoded value of a string member.
-    func text(_ name: String) -> [UInt8]? { self[name].flatMap(Self.string) }
+    public func text(_ name: String) -> [UInt8]? { self[name].flatMap(Self.string) }
 
     /// Decodes a member from URL-safe base64, which key sets use for numbers.
     func number(_ name: String) -> [UInt8]? {
@@ -72,7 +72,7 @@ struct JSONObject {
     }
 
     /// The elements of an array as they were written.
-    static func array(_ value: [UInt8]) -> [[UInt8]]? {
+    public static func array(_ value: [UInt8]) -> [[UInt8]]? {
         unsafe value.withUnsafeBytes { raw in
             var reader = unsafe JSONElements(raw)
             var found: [[UInt8]] = []
@@ -87,12 +87,12 @@ struct JSONObject {
     }
 
     /// Decodes a JSON string.
-    static func string(_ value: [UInt8]) -> [UInt8]? {
+    public static func string(_ value: [UInt8]) -> [UInt8]? {
         unsafe value.withUnsafeBytes { unsafe decoded($0, 0..<value.count) }
     }
 
     /// Writes a text as a JSON string.
-    static func append(_ text: [UInt8], to output: inout [UInt8]) {
+    public static func append(_ text: [UInt8], to output: inout [UInt8]) {
         output += unsafe text.withUnsafeBytes { text in
             unsafe [UInt8](
                 unsafeUninitializedCapacity: JSONString.encodedCount(text) + 1

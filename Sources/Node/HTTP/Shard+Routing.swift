@@ -108,6 +108,7 @@ extension Shard {
         case .usage: routeUsage(line, request, shape, .usageByHour)
         case .usageStats: routeUsage(line, request, shape, .usageTotals)
         case .apiKeys: routeKeys(line, request, shape)
+        case .hooks, .hook, .allHooks, .anyHook, .pushKey: routeHooks(route, line, request, shape)
         case .apiKey: routeKeyDeletion(line, request, shape)
         case .subscribe: routeSubscribe(line, request, shape, nil)
         case .subscribers: routeSubscribers(line, request, shape, path)

@@ -42,6 +42,8 @@ extension Shard {
                 // On a full disk the other parcels wait behind a merge.
                 if case .block(let block) = parcel {
                     setBlock(block)
+                } else if case .hooks = parcel {
+                    tendHooks()
                 } else {
                     peers.parcels.append(parcel)
                 }
@@ -88,7 +90,8 @@ extension Shard {
         case .endWalk(let number): peers.walks[number] = nil
         case .dropTombstones(let stamp):
             store.outbox.flushes = store.outbox.flushes.filter { $0.value > stamp }
-            return !store.keyspace.dropTombstones(upTo: stamp, budget: 256)
+            return !store.keyspace.dropTombstones(
+                upTo: stamp, madeByMs: hooks.needlessTombstonesMs(at: turn.wallMs), budget: 256)
         case .adopt(let accounts): adopt(accounts)
         case .answer(let ticket, let status, let body):
             sendAnswer(
@@ -98,7 +101,7 @@ extension Shard {
         case .home(let hasMajority, let stamp):
             store.keyspace.restore(stamp)
             resumeAtHome(hasMajority: hasMajority)
-        case .block: break
+        case .block, .hooks: break
         case .overtaken: withholdConfirmations()
         case .silent(let origin, let sinceMs): peers.absences[origin] = sinceMs ... .max
         case .returned(let origin, let atMs):
@@ -272,6 +275,7 @@ extension Shard {
 
     /// Applies a record of an internal table as soon as it arrives.
     private mutating func takeEffect(_ record: borrowing JournalRecord, in table: TableNumber) {
+        if table == ReservedTable.hooks { return unsafe hookRecordArrived(Array(record.key)) }
         if table == ReservedTable.apiKeys, let id = unsafe Identifier(record.key.bytes) {
             if record.kind == .updated {
                 if let key = unsafe StoredKey(encoded: Array(record.value)) {

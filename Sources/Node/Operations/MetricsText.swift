@@ -77,6 +77,14 @@ struct MetricsText {
             "needletail_push_duration_seconds",
             "From a change to its delivery to the last of a shard's subscribers.", snapshot.pushes,
             sumNs: snapshot.sum(\.pushNs))
+        let hooks = snapshot.hooks
+        gauge("needletail_hooks", "Hooks that this node sends.", UInt64(hooks.count))
+        gauge("needletail_hooks_owed", "Changes that hooks have still to send.", UInt64(hooks.owed))
+        gauge("needletail_hooks_stopped", "Hooks that have given up.", UInt64(hooks.stopped))
+        counter(
+            "needletail_hook_deliveries", "Webhooks and pushes that were accepted.",
+            hooks.deliveries)
+        counter("needletail_hook_failures", "Webhooks and pushes that failed.", hooks.failures)
         if let cluster = snapshot.cluster { add(cluster) }
         if isOpenMetrics { text += "# EOF\n" }
     }

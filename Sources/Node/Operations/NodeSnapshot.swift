@@ -20,6 +20,7 @@ struct NodeSnapshot {
     /// The memory limit of all shards together, from `--max-memory`.
     var memoryBytesMax: Int
     var snapshots: Snapshotter.Metrics
+    var hooks = HookMetrics()
     /// Counts for each of `DurationBuckets`, summed over all shards.
     var turns: [UInt64]
     var requests: [UInt64]

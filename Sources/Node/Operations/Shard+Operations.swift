@@ -96,6 +96,7 @@ extension Shard {
             journalBytes: store.durability.signals.pointee.journalBytes.load(ordering: .relaxed),
             memoryBytesMax: store.limits.memoryBytesMax,
             snapshots: store.durability.snapshotter?.metrics ?? Snapshotter.Metrics(),
+            hooks: hooks.metrics.withLock { $0 },
             turns: turns, requests: requests, slices: slices,
             cluster: peers.exchange.view.withLock { $0 }, pushes: pushes)
     }

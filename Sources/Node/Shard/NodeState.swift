@@ -42,6 +42,8 @@ import Synchronization
     let scripts = Scripts()
     let heldKeys = HeldKeys()
     let options = LiveOptions()
+    /// Set before the shards start.
+    var hooks: HookExchange! = nil
     /// Shared state of the Redis server commands: SLOWLOG, MONITOR, CLIENT PAUSE, CONFIG SET.
     let redisAdmin = RedisAdminState()
     /// The counters at the last CONFIG RESETSTAT. INFO counts from there.

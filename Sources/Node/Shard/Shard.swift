@@ -231,6 +231,7 @@ import Wire
         if accounts.authenticator.hasEnds {
             endSessions()
             removeNeedlessLogins()
+            if number == 0, hooks.isInUse { hooks.call() }
         }
         let second = turn.wallMs / 1000
         if second != turn.dateSecond {

@@ -189,6 +189,8 @@ public enum Node {
         let exchange = try ClusterExchange(
             shardWakers: wakers, cluster: cluster)
         unsafe state.pointee.redisAdmin.set(.cluster, cluster != nil)
+        let hooks = HookExchange(configuration, accounts.shared, exchange, log)
+        unsafe state.pointee.hooks = hooks
         let report = ShardReport(expecting: shardCount)
         let listenerFDs = [listener.release(), respListener?.fd, operationsListener?.fd]
         for number in 0..<shardCount {
@@ -261,6 +263,7 @@ public enum Node {
         }
         unsafe drain(state, report, signals, timeoutMs: drainMs, log)
         exchange.stop(withinMs: ClusterBootstrap.stopMs)
+        hooks.stop()
         database?.stop()
         durability.snapshotter?.close()
         log.info("stopped", ("addr", bound))

@@ -26,6 +26,7 @@ extension Shard {
         store.readMarks()
         measureKeyspace()
         store.durability.countTakenOver()
+        if store.keyspace.count(of: ReservedTable.hooks) > 0 { hooks.call() }
         if !isLoading { resumeAwaitingStreams() }
     }
 }

@@ -43,8 +43,11 @@ public import Wire
     }
 
     /// For a key that no longer exists.
-    public init(gone key: UnsafeRawBufferPointer, table: UnsafeRawBufferPointer, version: UInt64) {
-        kind = .deleted
+    public init(
+        gone key: UnsafeRawBufferPointer, table: UnsafeRawBufferPointer, version: UInt64,
+        as kind: Change.Kind = .deleted
+    ) {
+        self.kind = kind
         unsafe self.table = unsafe table
         unsafe self.key = unsafe key
         record = nil

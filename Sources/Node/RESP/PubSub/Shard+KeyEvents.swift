@@ -30,7 +30,9 @@ extension Shard {
             case .event(let event): notify(event, changed)
             case .filled: noteForWaiting(changed)
             case .changed(let writer): invalidate(changed, writer: writer)
+            case .hooked: forwardHookedLater()
             case .overflow:
+                if store.hooked.isAnnounced { forwardHookedLater() }
                 log.warn("too many keys changed at once", ("hint", "notifications were dropped"))
                 unsafe resp.pointee.waiting.noteAll()
                 if store.hasTrackers { unsafe resp.pointee.invalidated = .everything }

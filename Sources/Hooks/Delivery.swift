@@ -1,0 +1,101 @@
+public import Identity
+import Wire
+
+/// One POST, before it is signed or encrypted.
+public struct Delivery: Sendable {
+    /// How long a push service keeps a message about a record that does not expire.
+    static let pushLifeS: Int64 = 86_400
+
+    public let hook: Hook
+    public let message: [UInt8]
+    let subject: Subject
+    /// Tells this change from the key's other changes.
+    let change: String
+    /// Whether it is an entry of a log, which no later one may replace.
+    let isEntry: Bool
+    /// When the record expires; 0: never.
+    let expiresAtMs: Int64
+
+    public init(
+        _ hook: Hook, _ message: [UInt8], about subject: Subject, change: String, isEntry: Bool,
+        expiresAtMs: Int64
+    ) {
+        (self.hook, self.message, self.subject) = (hook, message, subject)
+        (self.change, self.isEntry, self.expiresAtMs) = (change, isEntry, expiresAtMs)
+    }
+
+    /// A webhook's secret, as the libraries of Standard Webhooks take it.
+    public static func text(ofSecret secret: [UInt8]) -> String { "whsec_" + base64(secret) }
+
+    /// The header fields of a webhook, whose body is `message` (Standard Webhooks 1.0).
+    public func signedFields(atS nowS: Int64) -> [String] {
+        // The secret keeps the ids of two hooks apart, in case they share a receiver.
+        let name = code(of: Array("\(change) ".utf8) + subject.text, key: hook.secret)
+        let id = "msg_" + String(decoding: shortDigest(name), as: UTF8.self)
+        let signature = code(of: Array("\(id).\(nowS).".utf8) + message, key: hook.secret)
+        return [
+            "Content-Type: application/json", "webhook-id: \(id)", "webhook-timestamp: \(nowS)",
+            "webhook-signature: v1,\(Self.base64(signature))",
+        ]
+    }
+
+    /// The header fields and the body of a push (RFC 8030 section 5). `sender` and `salt` must be new
+    /// and random.
+    public func encrypted(
+        sender: WebPush.Key, salt: [UInt8], authorization: [UInt8], atMs nowMs: Int64
+    ) -> (fields: [String], body: [UInt8])? {
+        guard let receiver = WebPush.Receiver(point: hook.point, secret: hook.secret),
+            let body = WebPush.encrypt(message, for: receiver, sender: sender, salt: salt)
+        else { return nil }
+        // A push service replaces a waiting message by a later one of the same topic.
+        let topic = WebPush.topic(
+            of: subject.text + (isEntry ? Array(" \(change)".utf8) : []), secret: hook.secret)
+        // Four weeks is the most that the push services of browsers take.
+        let lifeS =
+            expiresAtMs == 0
+            ? Self.pushLifeS : min(max(0, (expiresAtMs - nowMs) / 1000), 28 * Self.pushLifeS)
+        let fields = [
+            "Content-Type: application/octet-stream", "Content-Encoding: aes128gcm",
+            "TTL: \(lifeS)", "Topic: \(String(decoding: topic, as: UTF8.self))",
+            "Authorization: \(String(decoding: authorization, as: UTF8.self))",
+        ]
+        return (fields, body)
+    }
+
+    private func code(of message: [UInt8], key: [UInt8]) -> [UInt8] {
+        WebPush.code(of: message, key: key)
+    }
+
+    private static func base64(_ bytes: [UInt8]) -> String {
+        var text: [UInt8] = []
+        unsafe Base64.append(bytes.span.bytes, .standard, to: &text)
+        return String(decoding: text, as: UTF8.self)
+    }
+}
+
+/// The signed tokens for push services. Signing is slow, and the services ask for tokens to be reused.
+public struct PushTokens: Sendable {
+    static let lifeS: UInt64 = 12 * 3600
+    /// Users choose the origins.
+    static let countMax = 1024
+
+    private let contact: [UInt8]
+    private var secret: [UInt8] = []
+    private var tokens: [[UInt8]: (text: [UInt8], renewAtS: UInt64)] = [:]
+
+    public init(contact: String) { self.contact = Array(contact.utf8) }
+
+    /// The value of `Authorization`. `secret` is the VAPID key.
+    public mutating func authorization(for origin: [UInt8], secret: [UInt8], atS nowS: UInt64)
+        -> [UInt8]?
+    {
+        if secret != self.secret || tokens.count >= Self.countMax {
+            (self.secret, tokens) = (secret, [:])
+        }
+        if let token = tokens[origin], nowS < token.renewAtS { return token.text }
+        let text = WebPush.Key(secret: secret)?
+            .authorization(origin: origin, contact: contact, expiresAtS: nowS + Self.lifeS)
+        tokens[origin] = text.map { ($0, nowS + Self.lifeS / 2) }
+        return text
+    }
+}

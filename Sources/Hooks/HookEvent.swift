@@ -1,0 +1,73 @@
+public import Keyspace
+
+/// What has happened to a key since a hook last sent it. It has no value: that is read when the
+/// event is sent.
+public struct HookEvent: Equatable, Sendable {
+    /// The entries of a log that follow `after`, up to `end`.
+    public struct Entries: Equatable, Sendable {
+        public var after: LogOffset
+        public var end: LogOffset
+        /// At least as many as there are. A push hook sends only the last `count`.
+        public var count: Int
+        /// Whether `Closed` follows them.
+        public var closes: Bool
+
+        public init(after: LogOffset, end: LogOffset, count: Int, closes: Bool) {
+            (self.after, self.end, self.count, self.closes) = (after, end, count, closes)
+        }
+
+        /// Drops the entries up to an offset. False: nothing is left.
+        mutating func pass(_ offset: LogOffset) -> Bool {
+            if offset > after { (after, count) = (offset, max(1, count - 1)) }
+            if after >= end { count = 0 }
+            return count > 0 || closes
+        }
+    }
+
+    public var kind: Change.Kind
+    /// `Record.revision` after an update, and otherwise the stamp of the change.
+    public var revision: UInt64
+    public var version: UInt64
+    public var entries: Entries?
+
+    public init(_ kind: Change.Kind, revision: UInt64, version: UInt64, entries: Entries? = nil) {
+        (self.kind, self.revision, self.version, self.entries) = (kind, revision, version, entries)
+    }
+
+    /// How many requests it takes.
+    var weight: Int { entries.map { max(1, $0.count + ($0.closes ? 1 : 0)) } ?? 1 }
+
+    /// A key's newest state replaces the one before. Entries of a log add up.
+    mutating func merge(_ later: HookEvent) {
+        let earlier = entries
+        self = later
+        guard let earlier, let next = later.entries else { return }
+        entries = Entries(
+            after: min(earlier.after, next.after), end: max(earlier.end, next.end),
+            count: earlier.count
+                + (next.end > earlier.end || next.after < earlier.after
+                    ? next.count : 0),
+            closes: next.closes || (earlier.closes && next.count == 0))
+    }
+}
+
+/// A committed change that may have hooks.
+public struct HookNote: Sendable {
+    public var subject: Subject
+    public var event: HookEvent
+    /// The number of the record's owner.
+    public var owner: UInt32
+    public var stamp: Stamp
+    /// When the record expired, if it has.
+    public var expiry: Stamp?
+    /// A scan has found it, so it may be older than a hook.
+    public var isFound: Bool
+
+    public init(
+        _ subject: Subject, _ event: HookEvent, owner: UInt32, stamp: Stamp, expiry: Stamp?,
+        isFound: Bool
+    ) {
+        (self.subject, self.event, self.owner) = (subject, event, owner)
+        (self.stamp, self.expiry, self.isFound) = (stamp, expiry, isFound)
+    }
+}

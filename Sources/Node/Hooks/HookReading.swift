@@ -1,0 +1,186 @@
+import Buffers
+import Hooks
+import Identity
+import Keyspace
+import Storage
+import Wire
+
+/// Reads what one attempt sends, on the shard of its key.
+struct HookReading {
+    enum Result {
+        case message(Delivery, Ledger.Part)
+        /// Nothing is sent now.
+        case outcome(Ledger.Outcome)
+    }
+
+    /// How soon to look again when a key is locked, a page has not arrived, or memory is short.
+    static let retryMs: Int64 = 50
+    /// A longer value does not fit a push, even if it is a string of escapes.
+    private static let pushedBytesMax = 6 * WebPush.messageBytesMax + 2
+
+    let number: UInt64
+    let hook: Hook
+    let asker: Asker
+    let subject: Subject
+    let event: HookEvent
+    let isRestored: Bool
+    /// The entries up to here are not sent: they were seen, or are older than the hook.
+    let floor: LogOffset
+    /// A stream holds the key of `unless`, so what is due is dropped.
+    let isUnwanted: Bool
+
+    func read(_ store: inout Store, _ key: Key?) -> Result {
+        guard let key, let record = store.keyspace.get(key, at: store.wallMs) else {
+            return readEnd(key.flatMap { store.keyspace.lastVersion(of: $0) })
+        }
+        guard store.shows(record, to: asker) else { return .outcome(.dropped(.all)) }
+        if record.kind != .log { return readValue(record, &store) }
+        guard let entries = event.entries else {
+            // The log's own note follows.
+            return event.kind == .updated ? .outcome(.dropped(.all)) : readEnd(nil)
+        }
+        return readEntry(of: record, entries, &store)
+    }
+
+    private func readEnd(_ last: Record?) -> Result {
+        var end = event
+        if isRestored, let last, last.isTombstone, event.kind == .updated {
+            end = HookEvent(
+                last.expiry == nil ? .deleted : .expired, revision: last.stamp.rawValue,
+                version: last.version)
+        } else if isRestored, last == nil, event.kind == .updated {
+            (end.kind, end.version) = (.deleted, event.version + 1)
+        }
+        // If the key has changed again, the note of that change follows.
+        guard !hook.isPush, !isUnwanted, end.kind != .updated,
+            isRestored || last?.stamp.rawValue ?? 0 <= end.revision
+        else { return .outcome(.dropped(.all)) }
+        let text = unsafe subject.withParts { table, key in
+            let text = unsafe EventText(gone: key, table: table, version: end.version, as: end.kind)
+            return Self.bytes(text.byteCount, text.write)
+        }
+        return message(text, "\(end.revision) gone", .all)
+    }
+
+    private func readValue(_ record: Record, _ store: inout Store) -> Result {
+        let part = Ledger.Part.value(revision: record.revision)
+        if isUnwanted { return .outcome(.dropped(part)) }
+        var text = unsafe EventText(
+            .updated, table: store.tableName(record.table), record: record,
+            owner: store.owners.name(of: record.owner.rawValue), version: record.version)
+        var body: [UInt8]?
+        if !hook.isPush {
+            switch store.render(text, record, of: record.table, .exactLength, mayWait: true) {
+            case .length(let count) where store.hasRoom(forText: count): break
+            case .tooLong: text.isTooLong = true
+            case .length, .later, .text: return later(store.wallMs)
+            }
+            body = Self.bytes(text.byteCount, text.write)
+        } else if record.valueCount <= Self.pushedBytesMax {
+            body =
+                record.kind == .bytes
+                ? unsafe Array(record.value)
+                : JSONObject(Self.bytes(text.byteCount, text.write))?["value"].flatMap(Self.raw)
+        }
+        return message(
+            fitting(body, "Updated"), "\(record.revision)", part, expiresAtMs: record.expiresAt)
+    }
+
+    private func readEntry(of record: Record, _ entries: HookEvent.Entries, _ store: inout Store)
+        -> Result
+    {
+        let (log, after) = (Log(record), max(entries.after, floor))
+        var cursor = store.seek(log, hook.isPush ? .end : .after(after))
+        var found: LogEntry?
+        if hook.isPush {
+            // It owes only the newest entries.
+            var left = entries.count
+            while left > 0, let entry = store.previous(&cursor), entry.offset > after {
+                if entry.offset <= entries.end { (found, left) = (entry, left - 1) }
+            }
+        } else if after < entries.end {
+            // Retention has dropped the entry at `after`, or the cluster has lost it.
+            if cursor.state == .gone {
+                cursor = store.seek(log, .since(ms: after.stamp.milliseconds))
+            }
+            repeat { found = store.next(&cursor) } while found.map({ $0.offset <= after }) == true
+        }
+        if cursor.state == .missing { return later(store.wallMs) }
+        guard let entry = found, entry.offset <= entries.end else {
+            guard entries.closes, log.isClosed, !isUnwanted else { return .outcome(.dropped(.all)) }
+            return message(text(.closed, nil, log), "\(record.created.rawValue) closed", .all)
+        }
+        let (dueMs, part) = (entry.timeMs + hook.waitMs, Ledger.Part.entries(upTo: entry.offset))
+        if hook.waitMs > 0, dueMs > store.wallMs { return .outcome(.postponed(untilMs: dueMs)) }
+        if isUnwanted { return .outcome(.dropped(part)) }
+        var body: [UInt8]?
+        if !hook.isPush {
+            guard unsafe store.hasRoom(forText: entry.bytes.count) else {
+                return later(store.wallMs)
+            }
+            body = text(.appended, entry, log)
+        } else if unsafe entry.bytes.count <= Self.pushedBytesMax {
+            body =
+                entry.kind == .data && !log.holdsJSON
+                ? unsafe Array(entry.bytes) : Self.raw(text(.appended, entry, log))
+        }
+        return message(
+            fitting(body, "Appended", offset: entry.offset), entry.offset.text, part,
+            expiresAtMs: record.expiresAt)
+    }
+
+    private func later(_ nowMs: Int64) -> Result {
+        .outcome(.postponed(untilMs: nowMs + Self.retryMs))
+    }
+
+    private func message(
+        _ body: [UInt8], _ change: String, _ part: Ledger.Part, expiresAtMs: Int64 = 0
+    ) -> Result {
+        let isEntry = if case .entries = part { true } else { false }
+        return .message(
+            Delivery(
+                hook, body, about: subject, change: change, isEntry: isEntry,
+                expiresAtMs: expiresAtMs), part)
+    }
+
+    /// The body, or the event without its value if the body is too long for a push.
+    private func fitting(_ body: [UInt8]?, _ event: String, offset: LogOffset? = nil) -> [UInt8] {
+        if let body, !hook.isPush || body.count <= WebPush.messageBytesMax { return body }
+        let names = unsafe subject.withParts { table, key in
+            unsafe "\"table\":\(Self.quoted(table)),\"key\":\(Self.quoted(key))"
+        }
+        let place = offset.map { ",\"offset\":\"\($0.text)\"" } ?? ""
+        let text = Array("{\"event\":\"\(event)\",\(names)\(place)}".utf8)
+        // A key of a thousand control characters is too long by itself.
+        return text.count <= WebPush.messageBytesMax ? text : Array("{\"event\":\"\(event)\"}".utf8)
+    }
+
+    private func text(_ kind: LogMark.Kind, _ entry: LogEntry?, _ log: Log) -> [UInt8] {
+        unsafe subject.withParts { table, key in
+            let text = unsafe LogEventText(
+                LogMark(kind, at: entry?.offset ?? log.end), table: table, key: key, entry: entry,
+                isJSON: log.holdsJSON)
+            return Self.bytes(text.byteCount, text.write)
+        }
+    }
+
+    /// The field `value` of an object: a string as it is, other JSON as its text.
+    private static func raw(_ object: [UInt8]) -> [UInt8]? {
+        JSONObject(object)?["value"].map { JSONObject.string($0) ?? $0 }
+    }
+
+    static func quoted(_ text: UnsafeRawBufferPointer) -> String {
+        let quoted = unsafe bytes(LooseText.byteCount(text)) {
+            unsafe LooseText.write(text, into: &$0)
+        }
+        return String(decoding: quoted, as: UTF8.self)
+    }
+
+    private static func bytes(_ count: Int, _ write: (inout ByteWriter) -> Void) -> [UInt8] {
+        unsafe Array(unsafeUninitializedCapacity: count) { place, written in
+            var writer = unsafe ByteWriter(place.baseAddress.unsafelyUnwrapped, capacity: count)
+            write(&writer)
+            written = writer.count
+        }
+    }
+}

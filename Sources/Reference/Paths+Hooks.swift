@@ -1,0 +1,162 @@
+/// Paths for webhooks and Web Push.
+extension Paths {
+    private static let hookSchema =
+        #"{"type":"object","required":["name","owner","kind","topics","url","wait","unless","owed","last_error","last_error_at","stopped","expires_at"]}"#
+    private static let hookList = Reply(
+        status: 200, text: "A page of hooks. Pass `next` as `cursor` until it is null.",
+        schema:
+            #"{"type":"object","required":["hooks","next"],"properties":{"hooks":{"type":"array","items":\#(hookSchema)},"next":{"type":["string","null"]}}}"#
+    )
+    private static let hookName = Parameter(
+        name: "name", place: .path, text: "Each user has names of their own.",
+        schema: #"{"type":"string","pattern":"^[A-Za-z0-9._-]{1,64}$"}"#, isRequired: true)
+    private static let hookPage = [
+        Parameter(
+            name: "limit", place: .query, text: "The most hooks of a page: 100 unless given.",
+            schema: #"{"type":"integer","minimum":1,"maximum":1000}"#),
+        Parameter(
+            name: "cursor", place: .query, text: "`next` of the page before.",
+            schema: #"{"type":"string","maxLength":100}"#),
+    ]
+    private static let noHook = Reply.error(404, "There is no such hook.")
+    private static let noHookAnswer = #"{"error":"There is no hook of this name"}"#
+    private static let pushIsOff = Reply.error(501, "Web Push needs `--push-contact`.")
+    private static let hookBody = #"{"topics":["orders/*"],"url":"http://127.0.0.1:8000/orders"}"#
+
+    static let hook = PathDescription(
+        path: "/hooks/{name}", group: .hooks,
+        operations: [
+            Operation(
+                method: "PUT", name: "putHook", title: "Make a webhook or a push hook",
+                text:
+                    "Each later change of the topics becomes a POST. Only the admin may give `url`. See [hooks](hooks.md).",
+                access: .signedIn, parameters: [hookName],
+                body: Body(
+                    text: "`topics`, and either `url` or `push`, a browser's `PushSubscription`.",
+                    schema:
+                        #"{"type":"object","required":["topics"],"properties":{"topics":{"type":"array","minItems":1,"maxItems":64,"items":{"type":"string"}},"url":{"type":["string","null"]},"push":{"type":["object","null"]},"wait":{"type":["string","integer","null"]},"unless":{"type":["string","null"]}},"additionalProperties":false}"#
+                ),
+                replies: [
+                    Reply(
+                        status: 201, text: "The new hook. A webhook's `secret` is shown only now.",
+                        schema: hookSchema),
+                    Reply(
+                        status: 200,
+                        text: "It has replaced a hook, and keeps its secret and what it owes.",
+                        schema: hookSchema),
+                    .badRequest, .noToken,
+                    .error(403, "You may not read a topic, or may not make webhooks."),
+                    .error(
+                        409,
+                        "A hook of the other kind has this name, or one that this credential can't see."
+                    ),
+                    .notJSON, .error(429, "You have 32 hooks."), pushIsOff, .full,
+                ],
+                sample: Sample(
+                    "/hooks/orders", body: hookBody,
+                    answer:
+                        #"{"name":"orders","owner":"admin","kind":"webhook","topics":["orders/*"],"url":"http://127.0.0.1:8000/orders","wait":"0s","unless":null,"owed":0,"last_error":null,"last_error_at":null,"stopped":false,"expires_at":null,"secret":"whsec_…"}"#,
+                    curl:
+                        "curl -X PUT --json '\(hookBody)' -H \"Authorization: Bearer $ADMIN\" \(Operation.node)/hooks/orders",
+                    javascript:
+                        "await fetch('\(Operation.node)/hooks/orders', {\n  method: 'PUT',\n  headers: { Authorization: `Bearer ${admin}`, 'Content-Type': 'application/json' },\n  body: JSON.stringify(\(hookBody)),\n})",
+                    python:
+                        "import urllib.request\nurllib.request.urlopen(urllib.request.Request(\n    \"\(Operation.node)/hooks/orders\", b'\(hookBody)',\n    {\"Authorization\": f\"Bearer {admin}\", \"Content-Type\": \"application/json\"}, method=\"PUT\"))"
+                )),
+            Operation(
+                method: "GET", name: "getHook", title: "Read a hook",
+                text: "`owed` counts the changes that wait. `last_error` is null after a success.",
+                access: .signedIn, parameters: [hookName],
+                replies: [
+                    Reply(status: 200, text: "The hook.", schema: hookSchema), .badRequest,
+                    .noToken, noHook,
+                ],
+                sample: Sample("/hooks/phone", answer: noHookAnswer)),
+            Operation(
+                method: "POST", name: "markSeen", title: "Say that entries of a log were seen",
+                text: "The hook no longer sends the log's entries up to this offset.",
+                access: .signedIn, parameters: [hookName],
+                body: Body(
+                    text: "The log as `table/key`, and the offset of the last entry seen.",
+                    schema:
+                        #"{"type":"object","required":["seen","offset"],"properties":{"seen":{"type":"string"},"offset":{"type":"string","pattern":"^[0-9]{16}_[0-9]{16}$"}},"additionalProperties":false}"#
+                ),
+                replies: [
+                    Reply(status: 204, text: "It is noted."), .badRequest, .noToken, noHook,
+                    .notJSON, .full,
+                ],
+                sample: Sample(
+                    "/hooks/phone",
+                    body: #"{"seen":"inbox/ada","offset":"0001798320647123_0000256000000000"}"#,
+                    answer: noHookAnswer)),
+            Operation(
+                method: "DELETE", name: "deleteHook", title: "Delete a hook",
+                text: "What it owes is dropped.", access: .signedIn, parameters: [hookName],
+                replies: [
+                    Reply(status: 204, text: "It is deleted."), .badRequest, .noToken, noHook,
+                ],
+                sample: Sample("/hooks/phone", answer: noHookAnswer)),
+        ])
+
+    static let hooks = PathDescription(
+        path: "/hooks", group: .hooks,
+        operations: [
+            Operation(
+                method: "GET", name: "listHooks", title: "List your hooks",
+                text: "A credential with topic lists sees only the hooks that it could make.",
+                access: .signedIn, parameters: hookPage,
+                replies: [hookList, .badRequest, .noToken],
+                sample: Sample("/hooks", answer: #"{"hooks":[],"next":null}"#))
+        ])
+
+    static let allHooks = PathDescription(
+        path: "/admin/hooks", group: .hooks,
+        operations: [
+            Operation(
+                method: "GET", name: "listAllHooks", title: "List everybody's hooks",
+                text: "Here each hook also has an `id`.", access: .admin, parameters: hookPage,
+                replies: [hookList, .badRequest, .noToken, .notAdmin],
+                sample: Sample(
+                    "/admin/hooks",
+                    answer:
+                        #"{"hooks":[{"id":"00000000000000000000000001.orders","name":"orders","owner":"admin","kind":"webhook","topics":["orders/*"],"url":"http://127.0.0.1:8000/orders","wait":"0s","unless":null,"owed":0,"last_error":null,"last_error_at":null,"stopped":false,"expires_at":null}],"next":null}"#
+                ))
+        ])
+
+    static let anyHook = PathDescription(
+        path: "/admin/hooks/{id}", group: .hooks,
+        operations: [
+            Operation(
+                method: "DELETE", name: "deleteAnyHook", title: "Delete anybody's hook",
+                text: "What it owes is dropped.", access: .admin,
+                parameters: [
+                    Parameter(
+                        name: "id", place: .path, text: "As the list has it.",
+                        schema: #"{"type":"string","minLength":1}"#, isRequired: true)
+                ],
+                replies: [
+                    Reply(status: 204, text: "It is deleted."), .badRequest, .noToken, .notAdmin,
+                    noHook,
+                ],
+                sample: Sample("/admin/hooks/2s9p8x.phone", answer: noHookAnswer))
+        ])
+
+    static let pushKey = PathDescription(
+        path: "/push-key", group: .hooks,
+        operations: [
+            Operation(
+                method: "GET", name: "getPushKey", title: "Read the key for Web Push",
+                text: "A browser needs it to subscribe. All nodes of a cluster have the same key.",
+                access: .anyone,
+                replies: [
+                    Reply(
+                        status: 200, text: "The `applicationServerKey`, in base64url.",
+                        schema:
+                            #"{"type":"object","required":["key"],"properties":{"key":{"type":"string"}}}"#
+                    ), .badRequest, pushIsOff,
+                ],
+                sample: Sample(
+                    "/push-key",
+                    answer: #"{"error":"Web Push is off: start the node with --push-contact"}"#))
+        ])
+}

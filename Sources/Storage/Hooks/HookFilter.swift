@@ -1,0 +1,101 @@
+import Glibc
+import Keyspace
+import Synchronization
+
+/// Tells any shard, without a lock, whether a key may have a hook. It is a counting Bloom filter of
+/// topics. One thread changes it.
+///
+/// A topic is a number: a hash, with the length of its prefix in the lowest 11 bits.
+@safe public final class HookFilter: @unchecked Sendable {
+    /// With 100,000 topics, one look in 2,500 is a false alarm. Untouched pages take no memory.
+    private static let counterCount = 4 << 20
+    private static let lengthBits: UInt64 = 0x7FF
+    private static let wholeKey: UInt64 = 0x7FF
+    private static let wholeTable: UInt64 = 0x7FE
+
+    private let seed: UInt64
+    /// A counter that has reached its maximum stays there.
+    private let counters: UnsafeMutablePointer<Atomic<UInt8>>
+    /// How many topics have a prefix of each length.
+    private let lengths: UnsafeMutablePointer<Atomic<Int>>
+
+    public init(seed: UInt64) {
+        self.seed = seed
+        unsafe counters = calloc(Self.counterCount, 1).assumingMemoryBound(to: Atomic<UInt8>.self)
+        unsafe lengths = calloc(2048, 8).assumingMemoryBound(to: Atomic<Int>.self)
+    }
+
+    deinit {
+        unsafe free(counters)
+        unsafe free(lengths)
+    }
+
+    /// The number of a topic. Its table counts as hooked from now on.
+    public func topic(
+        _ table: UnsafeRawBufferPointer, _ key: UnsafeRawBufferPointer, isPrefix: Bool
+    )
+        -> UInt64
+    {
+        let start = unsafe table.reduce(seed, Self.mix)
+        let marker = Self.number(start, Self.wholeTable)
+        if !has(marker) { count(marker, by: 1) }
+        return unsafe Self.number(
+            key.reduce(start, Self.mix), isPrefix ? UInt64(key.count) : Self.wholeKey)
+    }
+
+    /// Adds a topic (1), or removes it (-1).
+    public func count(_ topic: UInt64, by step: Int) {
+        unsafe lengths[Int(topic & Self.lengthBits)].add(step, ordering: .releasing)
+        for probe in 0..<3 {
+            let counter = unsafe counters + Self.place(topic, probe)
+            let old = unsafe counter.pointee.load(ordering: .relaxed)
+            guard old < .max else { continue }
+            unsafe counter.pointee.store(UInt8(clamping: Int(old) + step), ordering: .releasing)
+        }
+    }
+
+    /// Calls `visit` with each topic that may name the key, until it returns true.
+    @inline(__always)
+    public func hasTopic(
+        _ table: UnsafeRawBufferPointer, _ key: UnsafeRawBufferPointer,
+        where visit: (UInt64) -> Bool
+    ) -> Bool {
+        var hash = unsafe table.reduce(seed, Self.mix)
+        guard has(Self.number(hash, Self.wholeTable)) else { return false }
+        for length in 0...key.count {
+            if unsafe lengths[length & 2047].load(ordering: .acquiring) > 0,
+                case let topic = Self.number(hash, UInt64(length)), has(topic), visit(topic)
+            {
+                return true
+            }
+            if length < key.count { hash = unsafe Self.mix(hash, key[length]) }
+        }
+        let topic = Self.number(hash, Self.wholeKey)
+        return has(topic) && visit(topic)
+    }
+
+    @inline(__always)
+    private func has(_ topic: UInt64) -> Bool {
+        for probe in 0..<3
+        where unsafe counters[Self.place(topic, probe)].load(ordering: .acquiring) == 0 {
+            return false
+        }
+        return true
+    }
+
+    @inline(__always)
+    private static func mix(_ hash: UInt64, _ byte: UInt8) -> UInt64 {
+        ((hash &<< 29 | hash &>> 35) ^ UInt64(byte)) &* 0x9E37_79B9_7F4A_7C15
+    }
+
+    @inline(__always)
+    private static func number(_ hash: UInt64, _ length: UInt64) -> UInt64 {
+        let mixed = (hash ^ hash &>> 31 ^ length) &* 0xD6E8_FEB8_6659_FD93
+        return mixed & ~lengthBits | length
+    }
+
+    @inline(__always)
+    private static func place(_ topic: UInt64, _ probe: Int) -> Int {
+        Int(truncatingIfNeeded: topic &>> UInt64(42 &- 15 &* probe)) & (counterCount &- 1)
+    }
+}
