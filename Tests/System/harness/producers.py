@@ -1,0 +1,87 @@
+"""Idempotent producers of one log, and what must hold for it after a fault."""
+import random
+
+from . import Failure
+
+START = "0" * 16 + "_" + "0" * 16
+
+
+class Producer:
+    """Appends numbered entries, and repeats an append until it has an answer."""
+
+    def __init__(self, log, name):
+        self.log, self.name, self.random = log, name, random.Random(name)
+        self.epoch = self.sequence = self.number = 0
+        self.entry = None
+
+    def append(self, connection):
+        """Returns the entry's name once the append is acknowledged, else None."""
+        self.entry = self.entry or {
+            "name": f"{self.name} {self.number}", "pad": "x" * self.random.choice([0, 0, 200, 200, 3000, 20_000])}
+        answer = connection.ask("POST", self.log.path, self.entry, self.log.token, [
+            f"Producer-Id: {self.name}", f"Producer-Epoch: {self.epoch}", f"Producer-Seq: {self.sequence}"])
+        if answer.status == 503:
+            return None
+        name, self.entry = self.entry["name"], None
+        self.number += 1
+        if answer.status in (400, 409) and self.log.may_lose:
+            # Earlier appends were lost with their home, so the log expects an earlier number.
+            self.epoch, self.sequence = self.epoch + 1, 0
+            return None
+        if answer.status not in (200, 204):
+            raise Failure(f"{self.log.path}: {name} was answered {answer}")
+        self.sequence += 1
+        if answer.status == 200:
+            offset = answer.headers["stream-next-offset"]
+            if self.log.offsets.setdefault(offset, name) != name:
+                raise Failure(f"{self.log.path}: {offset} was given to {name} and to {self.log.offsets[offset]}")
+        return name
+
+
+class Log:
+    """`safe` has the entries that must survive. `may_lose`: acknowledged ones beyond them may be lost."""
+
+    def __init__(self, path, token, may_lose=False):
+        self.path, self.token, self.may_lose = path, token, may_lose
+        self.offsets, self.safe = {}, set()
+
+    def create(self, connection):
+        answer = connection.ask("PUT", self.path, b"", self.token)
+        return answer.status in (200, 201)
+
+    def read(self, connection, offset):
+        return connection.ask("GET", f"{self.path}?offset={offset}", None, self.token)
+
+    def names(self, connection):
+        found, offset = [], START
+        while True:
+            answer = self.read(connection, offset)
+            if answer.status != 200:
+                raise Failure(f"{self.path}: a read after {len(found)} entries was answered {answer}")
+            found += [entry["name"] for entry in answer.json]
+            offset = answer.headers["stream-next-offset"]
+            if "stream-up-to-date" in answer.headers:
+                return found
+
+    def check(self, connection):
+        """Returns the names of all entries."""
+        names, last = self.names(connection), {}
+        for producer, number in map(str.split, names):
+            if int(number) <= last.get(producer, -1):
+                raise Failure(f"{self.path}: {producer} {number} comes after {last[producer]}")
+            last[producer] = int(number)
+        places = {name: place for place, name in enumerate(names)}
+        if lost := self.safe - places.keys():
+            raise Failure(f"{self.path} lacks {len(lost)} confirmed entries: {sorted(lost)[:10]}")
+        for number, (offset, name) in enumerate(reversed(self.offsets.items())):
+            if name in places and number > 10 and number % (len(self.offsets) // 10):
+                continue
+            answer = self.read(connection, offset)
+            if name not in places:
+                is_right = answer.status in (400, 410)
+            else:
+                is_right = answer.status == 200 and (
+                    [entry["name"] for entry in answer.json[:1]] == names[places[name] + 1:][:1])
+            if not is_right:
+                raise Failure(f"{self.path}: {offset}, the offset of {name}, now gives {answer}")
+        return names
