@@ -63,6 +63,13 @@ import Glibc
         unsafe splice.countChange > 0 ? note.count : log.note.count
     }
 
+    /// The length of all entries of the log, which is word 1 of its state.
+    func bytes(after log: Log) -> Int {
+        guard mask & 2 != 0 else { return log.bytes }
+        return unsafe splice.inserted.loadUnaligned(
+            fromByteOffset: 4 + 8 * Int(mask & 1), as: Int.self)
+    }
+
     func usedBytes(after log: Log) -> Int {
         unsafe log.noteAt + noteBytes(after: log) + log.tailBytes - splice.removed + entries.count
     }
@@ -156,7 +163,7 @@ extension Keyspace {
         remember(log)
         let used = edit.usedBytes(after: log)
         // A long log will soon fill its room again. A short one gives it back.
-        let wanted = max(used + used / 2, min(log.bytes / 16, LogPlan.pageBytes))
+        let wanted = max(used + used / 2, min(edit.bytes(after: log) / 16, LogPlan.pageBytes))
         let keepsExpiry = head.expiresAt == live.expiresAt
         if used <= live.valueCount, live.valueCount <= 2 * wanted,
             keepsExpiry ? live.has(Record.Flag.created) : live.hasRoomForExpiry
