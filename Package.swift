@@ -103,13 +103,14 @@ let package = Package(
         module("RedisCommands", ["Storage", "Buffers", "Invariant", "CScripts"]),
         module("HTTPAPI", ["Invariant", "Wire", "Keyspace", "Identity", "Compression"]),
         module("Hooks", ["HTTPAPI", "Wire", "Keyspace", "Identity"], small),
+        module("Files", ["Machine", "Wire", "COpenSSL"], links: ["crypto"]),
         module("Accounts", ["Storage", "CPostgres"]),
         module("Replication", ["Engine", "Journal", "Options"], small),
         module(
             "Node",
             [
                 "RedisCommands", "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2", "CConsole",
-                "Hooks", "CCurl",
+                "Hooks", "CCurl", "Files",
             ]),
         program("needletail", ["Node", "Options", "CGlibc"]),
 

@@ -44,6 +44,9 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
 
     public init(_ sentence: StaticString) { content = .fixed(sentence) }
 
+    @_disfavoredOverload
+    public init(_ sentence: String) { content = .built(Array(sentence.utf8.prefix(Self.bytesMax))) }
+
     public init(stringLiteral sentence: StaticString) { content = .fixed(sentence) }
 
     public init(stringInterpolation built: ErrorText) { self = built }

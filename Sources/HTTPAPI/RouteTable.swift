@@ -16,6 +16,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
     case health, ready, metrics, stats, membership
     case snapshot, backup, tables, connections, connection
     case join
+    case file, filePiece
 
     /// Who may use an operation.
     public enum Access: Sendable {
@@ -368,6 +369,21 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/cluster/join",
                 post: Operation(summary: "Join this node's cluster", body: .sealed))
+        case .file:
+            Row(
+                path: "/file/{path}",
+                get: Operation(
+                    summary: "Download a file, or list a folder",
+                    takes: [.limit, .cursor, .accessToken],
+                    access: .reader),
+                put: Operation(
+                    summary: "Upload a file, or make a folder", takes: .ttl, body: .bytes,
+                    access: .writer),
+                delete: Operation(summary: "Delete a file, or an empty folder", access: .writer))
+        case .filePiece:
+            Row(
+                path: "/cluster/file",
+                post: Operation(summary: "Give another member a piece of a file", body: .bytes))
         case .backup:
             Row(
                 path: "/admin/backup",
@@ -403,6 +419,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
         if path.begins(with: "/admin/connections/") { return .connection }
         if path.begins(with: "/admin/hooks/") { return .anyHook }
         if path.begins(with: "/hooks/") { return .hook }
+        if path.begins(with: "/file/") { return .file }
         if path.begins(with: "/apikeys/") { return .apiKey }
         for route in allCases where path.equals(route.row.path) { return route }
         return nil

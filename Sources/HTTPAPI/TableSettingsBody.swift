@@ -139,7 +139,7 @@ extension ReadRule {
         switch self {
         case .open: "public"
         case .authenticated: "authenticated"
-        case .owner: "owner"
+        case .owner, .folder: "owner"
         case .granted: "granted"
         case .admin: "admin"
         }
@@ -149,7 +149,7 @@ extension ReadRule {
 extension WriteRule {
     public var word: StaticString {
         switch self {
-        case .owner: "owner"
+        case .owner, .folder: "owner"
         case .authenticated: "authenticated"
         case .granted: "granted"
         case .admin: "admin"

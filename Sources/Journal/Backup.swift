@@ -23,7 +23,8 @@ private enum Layout {
 /// Makes a backup, block by block. It keeps the files open, so a later snapshot may replace them.
 public final class BackupWriter {
     private struct File {
-        enum Source { case disk(DiskFile), memory([UInt8]) }
+        /// A user's file is `closed`: there may be more of them than descriptors.
+        enum Source { case disk(DiskFile), closed, memory([UInt8]) }
 
         let path: String
         let source: Source
@@ -60,6 +61,18 @@ public final class BackupWriter {
             }
             files.append(File(path: path, source: .disk(file), bytes: bytes))
         }
+        let versions = try asking { () throws(DiskFailure) in try disk.list(FileNames.files) }
+        for name in versions where FileNames.isVersion(name[...]) {
+            let path = "\(FileNames.files)/\(name)"
+            do throws(DiskFailure) {
+                let file = try disk.open(path, forWriting: false)
+                defer { disk.close(file) }
+                files.append(File(path: path, source: .closed, bytes: try disk.size(file)))
+            } catch {
+                // A sweep that began earlier may still remove what no record names.
+                if error.errno != 2 { throw .disk(error) }
+            }
+        }
         for (path, bytes) in [(FileNames.options, options), (FileNames.manifest, manifest.bytes)] {
             files.append(File(path: path, source: .memory(bytes), bytes: bytes.count))
         }
@@ -70,13 +83,13 @@ public final class BackupWriter {
     }
 
     /// The length of the whole backup.
-    public var bytes: Int {
+    public private(set) lazy var bytes: Int = {
         let framing = Layout.headBytes + Layout.checksumBytes
         return files.reduce(Layout.headerBytes + framing) { sum, file in
             let blocks = 1 + (file.bytes + Layout.payloadBytesMax - 1) / Layout.payloadBytesMax
             return sum + blocks * framing + file.path.utf8.count + file.bytes
         }
-    }
+    }()
 
     /// The header, or the next block. Call it until `isAtEnd`.
     public func next() throws(JournalFailure) -> [UInt8] {
@@ -101,9 +114,14 @@ public final class BackupWriter {
         fileOffset = offset + count
         switch file.source {
         case .memory(let bytes): return block(.contents, Array(bytes[offset..<offset + count]))
-        case .disk(let open):
+        case .disk, .closed:
             let bytes = try asking { () throws(DiskFailure) in
-                try disk.bytes(open, at: offset, count: count)
+                if case .disk(let open) = file.source {
+                    return try disk.bytes(open, at: offset, count: count)
+                }
+                let open = try disk.open(file.path, forWriting: false)
+                defer { disk.close(open) }
+                return try disk.bytes(open, at: offset, count: count)
             }
             guard bytes.count == count else {
                 throw .damage(Damage(file.path, offset + bytes.count, "the file ends too early"))

@@ -13,6 +13,8 @@ public enum FileNames {
     public static let logs = "journal"
     /// In a backup, and in a directory that was restored from one. The journal does not read it.
     public static let options = "options"
+    /// The folder with the bytes of users' files. The journal does not read it, but a backup has it.
+    public static let files = "files"
     public static let besideSuffix = ".new"
     public static let snapshotBeside = snapshot + besideSuffix
 
@@ -22,7 +24,12 @@ public enum FileNames {
 
     static func belongsInBackup(_ path: String) -> Bool {
         [manifest, snapshot, options].contains(path)
+            || path.hasPrefix(files + "/") && isVersion(path.dropFirst(files.count + 1))
             || path.hasPrefix(logs + "/") && parse(String(path.dropFirst(logs.count + 1))) != nil
+    }
+
+    static func isVersion(_ name: Substring) -> Bool {
+        name.utf8.count == 32 && name.utf8.allSatisfy { $0 &- 0x30 < 10 || $0 &- 0x61 < 6 }
     }
 
     /// Parses a segment's file name, without its directory; nil for any other file.

@@ -34,6 +34,8 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
         @inlinable public static var plain: Rights { Rights(rawValue: 64) }
         /// Its writes leave the memory that is kept for the admin.
         @inlinable public static var sparesReserve: Rights { Rights(rawValue: 128) }
+        /// The node has stored the bytes of a file, and writes its record for the caller.
+        @inlinable public static var writesFiles: Rights { Rights(rawValue: 1 << 15) }
     }
 
     public let principal: Principal
@@ -91,6 +93,12 @@ public enum ReadRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     /// Clients whose token names the key.
     case granted
     case admin
+    /// What `owner` means in the table `files`: the keys in the user's folder, or those that the
+    /// token opens.
+    case folder
+
+    /// The rules that an admin can choose.
+    public static var allCases: [ReadRule] { [.open, .authenticated, .owner, .granted, .admin] }
 }
 
 /// Who may create a table's records and change them.
@@ -102,6 +110,12 @@ public enum WriteRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     /// Clients whose token names the key.
     case granted
     case admin
+    /// The rule of the table `files`. Like `ReadRule.folder`, but without `writesFiles` a client
+    /// can only delete.
+    case folder
+
+    /// The rules that an admin can choose.
+    public static var allCases: [WriteRule] { [.owner, .authenticated, .granted, .admin] }
 }
 
 /// A table's rules for reading and writing.
@@ -151,6 +165,7 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
         case .owner: reach = asker.isAdmin ? .all : .own
         case .granted: reach = asker.isAdmin || asker.opensTopics ? .all : .nothing
         case .admin: reach = asker.isAdmin ? .all : .nothing
+        case .folder: reach = asker.folders
         }
         return reach.narrowed(by: asker)
     }
@@ -170,6 +185,9 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
         case .authenticated: reach = OwnerSet.owned.union(.hiddenAdmin).union(ownerless)
         case .granted: reach = asker.isAdmin || asker.opensTopics ? .all : .nothing
         case .admin: reach = asker.isAdmin ? .all : .nothing
+        case .folder:
+            reach = asker.folders.union(
+                asker.rights.contains(.writesFiles) ? [] : [.onlyNamed, .onlyDeletes])
         }
         return reach.narrowed(by: asker)
     }
@@ -177,6 +195,10 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
 
 extension Asker {
     @inlinable var opensTopics: Bool { grants != 0 && rights.contains(.opensTopics) }
+
+    @inlinable var folders: OwnerSet {
+        isAdmin || opensTopics ? .all : [.all, .onlyNamed, .inFolder]
+    }
 }
 
 /// The owners whose records a caller may access in a table.
@@ -194,6 +216,9 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
     /// key.
     @inlinable public static var onlyNamed: OwnerSet { OwnerSet(rawValue: 8) }
     @inlinable public static var hiddenAdmin: OwnerSet { OwnerSet(rawValue: 16) }
+    /// With `onlyNamed`, in the table `files`: only the keys in the user's folder; only deletions.
+    @inlinable public static var inFolder: OwnerSet { OwnerSet(rawValue: 32) }
+    @inlinable public static var onlyDeletes: OwnerSet { OwnerSet(rawValue: 64) }
 
     @inlinable public static var owned: OwnerSet { OwnerSet(rawValue: 5) }
     @inlinable public static var all: OwnerSet { OwnerSet(rawValue: 23) }

@@ -13,6 +13,8 @@ public enum TableConsistency: UInt8, Sendable, BitwiseCopyable {
 public struct OwnRules: Equatable, Sendable, BitwiseCopyable {
     public var read: ReadRule?
     public var write: WriteRule?
+    /// The table `files` inherits no rule.
+    public internal(set) var isFiles = false
 
     public init(read: ReadRule? = nil, write: WriteRule? = nil) {
         self.read = read
@@ -20,7 +22,11 @@ public struct OwnRules: Equatable, Sendable, BitwiseCopyable {
     }
 
     public func over(_ inherited: TableRules) -> TableRules {
-        TableRules(
+        if isFiles {
+            let rule = read == .owner ? nil : read
+            return TableRules(read: rule ?? .folder, write: .folder, isReadSet: true)
+        }
+        return TableRules(
             read: read ?? inherited.read, write: write ?? inherited.write, isReadSet: read != nil)
     }
 }
@@ -53,6 +59,12 @@ public struct Tables: ~Copyable {
     public static let tablesMax = 1 << 20
     /// The longest name of a table (docs/reference/http.md).
     public static let nameBytesMax = 128
+
+    /// The shared table that has the records of files.
+    public static var filesName: UnsafeRawBufferPointer {
+        let name: StaticString = "files"
+        return unsafe UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount)
+    }
 
     /// In a shard's copy: the last change that the copy has applied.
     public var changesSeen = 0
@@ -103,7 +115,7 @@ public struct Tables: ~Copyable {
                 space: space, slotOffset: offset, rules: space == .shared ? inherited : .ofOwnSpace)
         )
         unsafe infos[before].isAwaited = isAwaited
-        if space != .shared { ownSpaces += 1 }
+        if space != .shared { ownSpaces += 1 } else { unsafe markIfFiles(number, name) }
         return number
     }
 
@@ -124,6 +136,13 @@ public struct Tables: ~Copyable {
         let offset = unsafe Slot.offset(.shared, table: name)
         self[number] = TableInfo(space: .shared, slotOffset: offset, rules: inherited)
         self[number].isAwaited = true
+        unsafe markIfFiles(number, name)
+    }
+
+    private mutating func markIfFiles(_ number: TableNumber, _ name: UnsafeRawBufferPointer) {
+        guard unsafe name.elementsEqual(Self.filesName) else { return }
+        self[number].own.isFiles = true
+        self[number].rules = self[number].own.over(inherited)
     }
 
     /// A table's name; valid until the next table is added.

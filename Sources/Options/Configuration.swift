@@ -40,6 +40,8 @@ public struct Configuration: Sendable {
     /// The per-user quota; nil means no limit.
     public var quotaKeys: Int?
     public var quotaBytes: Int?
+    public var fileBytesMax = 0
+    public var fileQuotaBytes = 0
     /// nil: accounts, API keys and usage are kept in `dir`.
     public var databaseURL: Secret?
     public var drainTimeoutMs = 0

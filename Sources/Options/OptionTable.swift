@@ -258,6 +258,16 @@ extension Option {
             "quota-bytes", .access, .size(1...(1 << 45)) { $0.quotaBytes = $1 }, default: .none,
             doc: "The most bytes of keys and values that one user may own, likewise."),
         Option(
+            "max-file", .access, .size(1...(1 << 45)) { $0.fileBytesMax = $1 },
+            default: .value("4GiB"),
+            doc: "The largest file; 507 or 552 over it."),
+        Option(
+            "file-quota", .access, .size(1...(1 << 50)) { $0.fileQuotaBytes = $1 },
+            default: .value("1GiB"),
+            doc:
+                "The most bytes of files in one user's folder; 507 or 552 over it. The admin has no quota."
+        ),
+        Option(
             "scripts", .access, .choice { $0.scripts = $1 }, default: .value("admin"),
             doc:
                 "Who may run Lua scripts with EVAL. admin: the admin or, without an ADMIN_PASSWORD, "

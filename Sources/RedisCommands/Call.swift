@@ -140,7 +140,8 @@ public import Wire
         _ kind: Command.Kind, _ key: UnsafeRawBufferPointer, value: Value = .none,
         expiry: Expiry = .never, condition: Condition = .none
     ) -> Command {
-        let reach = unsafe store.writing(context.table, context.asker).reach(at: key)
+        let reach = unsafe store.writing(context.table, context.asker).reach(
+            at: key, deletes: kind == .delete)
         return unsafe Command(
             kind, Key(context.table, key, store.keyspace.hashing), by: context.asker.author,
             reach: reach, value: value, expiry: expiry, condition: condition)

@@ -163,6 +163,7 @@ public struct ClusterBootstrap {
         settings.alone = alone
         exchange.allow { [log, keys, settings] in
             let keys = keys ?? ClusterKeys(secret: secret.exposed)
+            exchange.keys.withLock { $0 = keys }
             var thread = ClusterThread(settings, keys, exchange, cluster, log)
             while thread.run() { thread = ClusterThread(thread.settings, keys, exchange, nil, log) }
         }

@@ -1,4 +1,5 @@
 public import Cluster
+import Engine
 import Glibc
 public import Keyspace
 public import Machine
@@ -117,6 +118,8 @@ public import Synchronization
     public let agreedStamp = Atomic<UInt64>(0)
     /// The cluster state that this node reports; nil if the node is alone.
     public let view: Guarded<ClusterView?>
+    /// Set when the thread starts.
+    let keys = Guarded<ClusterKeys?>(nil)
     /// The node must not take part in its cluster, so it stops with the status 1.
     public let isRemoved = Atomic(false)
 

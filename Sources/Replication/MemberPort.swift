@@ -11,7 +11,7 @@ struct MemberPort {
     /// The longest wait for an answer.
     var timeoutMs = 30_000
 
-    private static let answerBytesMax = 1 << 20
+    private static let answerBytesMax = 2 << 20
 
     /// Sends a request and returns the member's answer, which is encrypted for `purpose` and for
     /// this call. nil: no valid answer came.
@@ -45,7 +45,7 @@ struct MemberPort {
         }
     }
 
-    func post(_ body: [UInt8]) -> Posted {
+    func post(_ body: [UInt8], to path: String = "/cluster/join") -> Posted {
         let address: SocketAddress
         do throws(SystemError) {
             address = try SocketAddress.resolve(host: member.host, port: member.port)
@@ -57,7 +57,7 @@ struct MemberPort {
         defer { close(fd) }
         let local = SocketAddress.local(of: fd)
         let head =
-            "POST /cluster/join HTTP/1.1\r\nHost: \(member)\r\nContent-Type: application/json\r\n"
+            "POST \(path) HTTP/1.1\r\nHost: \(member)\r\nContent-Type: application/json\r\n"
             + "Content-Length: \(body.count)\r\nConnection: close\r\n\r\n"
         let request = Array(head.utf8) + body
         var sent = 0

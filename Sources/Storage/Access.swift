@@ -7,7 +7,8 @@ public import Keyspace
     public let reach: OwnerSet
     @usableFromInline let asker: Asker
     @usableFromInline let use: Grants.Use
-    /// `table` and `topics` are set only if access depends on the key.
+    /// `table` and `topics` are set only if access depends on the key. In the table `files`, `table`
+    /// is the user's name.
     @usableFromInline let table: UnsafeRawBufferPointer
     @usableFromInline let topics: UnsafeRawBufferPointer
 
@@ -48,19 +49,43 @@ public import Keyspace
     /// Whether the client may list the keys with this prefix, and subscribe to them. `covers` then
     /// filters the individual records.
     public func admits(prefix: UnsafeRawBufferPointer) -> Bool {
-        reach.admits(
-            isNamed: unsafe Grants.touch(topics, use, table: table, prefix: prefix))
+        reach.admits(isNamed: unsafe isNamed(prefix, isPrefix: true))
     }
 
     /// The owners whose record a write to this key may change.
     @inlinable @inline(__always)
-    public func reach(at key: UnsafeRawBufferPointer) -> OwnerSet {
-        unsafe reach.contains(.onlyNamed) && !isNamed(key) ? .nothing : reach
+    public func reach(at key: UnsafeRawBufferPointer, deletes: @autoclosure () -> Bool = false)
+        -> OwnerSet
+    {
+        guard reach.contains(.onlyNamed) else { return reach }
+        return unsafe isNamed(key) && (!reach.contains(.onlyDeletes) || deletes())
+            ? reach : .nothing
     }
 
     @inline(never)
     @usableFromInline func isNamed(_ key: UnsafeRawBufferPointer) -> Bool {
-        unsafe Grants.name(topics, use, table: table, key: key)
+        unsafe isNamed(key, isPrefix: false)
+    }
+
+    private func isNamed(_ key: UnsafeRawBufferPointer, isPrefix: Bool) -> Bool {
+        var name = unsafe table
+        if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
+            if reach.contains(.inFolder), unsafe !isInFolder(key, isPrefix: isPrefix) {
+                return false
+            }
+            if asker.grants == 0 { return true }
+            unsafe name = Tables.filesName
+        }
+        return unsafe isPrefix
+            ? Grants.touch(topics, use, table: name, prefix: key)
+            : Grants.name(topics, use, table: name, key: key)
+    }
+
+    private func isInFolder(_ key: UnsafeRawBufferPointer, isPrefix: Bool) -> Bool {
+        let count = unsafe table.count
+        guard count > 0 else { return false }
+        guard key.count > count else { return unsafe isPrefix && table.starts(with: key) }
+        return unsafe key[count] == UInt8(ascii: "/") && key.starts(with: table)
     }
 }
 
@@ -96,10 +121,13 @@ extension Store {
     ) -> Access {
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let isOwnSpace = tables[table].space != .shared
-        let name = unsafe isOwnSpace ? nameless : tables.name(table) ?? nameless
+        var name = unsafe isOwnSpace ? nameless : tables.name(table) ?? nameless
+        if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
+            unsafe name = owners.name(of: asker.principal.rawValue)
+        }
         return unsafe Access(
             reach, asker, use, table: name,
-            topics: grants.topics(asker.grants))
+            topics: asker.grants == 0 ? nameless : grants.topics(asker.grants))
     }
 }
 
@@ -135,6 +163,7 @@ extension Store {
         case .granted:
             "This table opens to tokens whose read list names the key: see docs/reference/access.md"
         case .admin: "Only the admin may read this table"
+        case .folder: "This is not in your folder, and no read list opens it"
         case .open, .authenticated, .owner:
             "Another user owns this record, and only owners may read this table"
         }
@@ -142,6 +171,11 @@ extension Store {
 
     public static func mayNotWrite(_ rules: TableRules, _ asker: Asker) -> StaticString {
         if asker.rights.contains(.writesNothing) { return "The API key has no scope write" }
+        if rules.write == .folder {
+            return asker.rights.contains(.writesFiles)
+                ? "This is not in your folder, or the token's write list does not name it"
+                : "Only /file and FTP write to the table files, and you may delete only your own files"
+        }
         if asker.grants != 0, rules.write != .admin {
             return "The token's write list does not name this key"
         }

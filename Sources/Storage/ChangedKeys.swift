@@ -66,6 +66,7 @@ struct Watchers: OptionSet {
 
     static var blockedClients: Watchers { Watchers(rawValue: 1) }
     static var hooks: Watchers { Watchers(rawValue: 2) }
+    static var files: Watchers { Watchers(rawValue: 4) }
 }
 
 extension Store {
@@ -94,6 +95,14 @@ extension Store {
     public var hasTrackers: Bool { unsafe shared.pointee.trackers.load(ordering: .relaxed) != 0 }
 
     var isWatched: Bool { notifies || !watchers.isEmpty || hasTrackers }
+
+    /// Passes every change of the table `files` to `take`. Its records are not evicted: their bytes
+    /// are not a cache.
+    public mutating func watch(files table: TableNumber, _ take: @escaping (Change) -> Void) {
+        fileOutlet = (table, take)
+        watchers.insert(.files)
+        keyspace.keep(table, true)
+    }
 
     @inlinable @inline(__always)
     public var hasChangedKeys: Bool { !changedKeys.isEmpty }
@@ -130,6 +139,7 @@ extension Store {
         let (key, table, owner) = unsafe (change.record.key, change.table, change.record.owner)
         if table == ReservedTable.logs { return }
         if watchers.contains(.hooks) { queueForHooks(change) }
+        if table == fileOutlet?.table { fileOutlet?.take(change) }
         if notifies { queueEvents(of: change) }
         if hasBlockedClients, mayUnblock(change) {
             unsafe changedKeys.append(.filled, key, in: table, of: owner)

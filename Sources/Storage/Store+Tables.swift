@@ -20,7 +20,7 @@ extension Store {
         for table in 0..<TableNumber(tables.count) {
             let isStrong = consistency(of: table) == .strong
             if isStrong { hasStrongTables = true }
-            if limits.evicts { keyspace.keep(table, isStrong) }
+            if limits.evicts { keyspace.keep(table, isStrong || tables[table].own.isFiles) }
         }
     }
 

@@ -91,6 +91,8 @@ public import Synchronization
     /// own events.
     public var commandClient = Store.noCommand
     var watchers: Watchers = []
+    /// Gets the changes of the table `files`, once the node has any.
+    var fileOutlet: (table: TableNumber, take: (Change) -> Void)? = nil
     /// Some of the blocked clients may be in XREADGROUP, which fails when its stream is gone.
     public var hasBlockedConsumers = false
     /// The owner of the record that changed last, while keyspace notifications are on.

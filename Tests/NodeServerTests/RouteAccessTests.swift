@@ -37,12 +37,13 @@ import Wire
         case .hooks, .allHooks: (path, [])
         case .pushKey: (path, ["GET"])
         case .ownRecord: ("/v1/kv/hers", [])
+        case .file: ("/file/carol/hers", [])
         case .ownStream: ("/v1/subscribe/hers", [])
         case .logout, .password, .users, .apiKeys, .usage, .usageStats, .ownKeys, .ownStreams,
             .snapshot, .backup, .tables, .connections:
             (path, [])
         case .signup, .session: (path, ["GET", "POST"])
-        case .login, .renewal, .join: (path, ["POST"])
+        case .login, .renewal, .join, .filePiece: (path, ["POST"])
         case .socket, .home, .page, .health, .ready, .metrics, .stats, .membership: (path, ["GET"])
         }
     }

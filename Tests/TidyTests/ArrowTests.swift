@@ -31,12 +31,13 @@ private let arrows: [String: Set<String>] = [
         "Storage", "Machine", "Wire", "Keyspace", "Identity", "Options", "CPostgres", "Glibc",
         "Synchronization",
     ],
+    "Files": ["Machine", "Wire", "COpenSSL", "Glibc", "Synchronization"],
     "Replication": [
         "Cluster", "Engine", "Journal", "Keyspace", "Machine", "Options", "Glibc",
         "Synchronization",
     ],
     "Node": [
-        "Replication",
+        "Replication", "Files",
         "RedisCommands",
         "Storage",
         "Buffers",

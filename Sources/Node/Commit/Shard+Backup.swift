@@ -1,4 +1,5 @@
 import Accounts
+import Files
 import HTTPAPI
 import Identity
 import Machine
@@ -38,9 +39,19 @@ extension Shard {
         line.stream = .backup
         snapshots.backups[line.number] = (backup, shape)
         afterAllWrites { shard, hasAll in
-            if hasAll { return backup.start(at: shard.turn.nowMs) }
+            if hasAll { return shard.start(backup) }
             backup.fail("this node cannot confirm that it has the writes of the other nodes")
         }
+    }
+
+    private mutating func start(_ backup: LiveBackup) {
+        backup.heldFiles = fileStore.holdAll(
+            then: fileInbox.later { shard, lost in
+                if lost > 0 {
+                    shard.log.warn("backup lacks files that no living node has", ("files", lost))
+                }
+                backup.start(at: shard.turn.nowMs)
+            })
     }
 
     /// Whether nobody on a network can read the reply.
@@ -94,7 +105,9 @@ extension Shard {
     /// Ends the connection's backup, if it has one.
     mutating func dropBackup(_ line: Line) {
         guard case .backup = line.stream else { return }
-        snapshots.backups.removeValue(forKey: line.number)?.backup.end()
+        let backup = snapshots.backups.removeValue(forKey: line.number)?.backup
+        backup?.heldFiles = nil
+        backup?.end()
         if line.state != .open { log.warn("backup abandoned: its client left or stopped reading") }
         line.stream = .none
         line.phase = .head

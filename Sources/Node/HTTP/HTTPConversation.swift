@@ -42,6 +42,7 @@ enum HTTPConversation: Conversation {
         case .idle:
             // A backup's client waits for a snapshot, however long that takes.
             if case .backup = line.stream { return rest(line, in: &shard) }
+            if case .file = line.stream { return rest(line, in: &shard) }
             shard.close(line)
         case .send, .linger: shard.close(line)
         case .head:
@@ -57,6 +58,9 @@ enum HTTPConversation: Conversation {
                     return shard.setDeadline(line, .body, after: shard.settings.bodyTimeoutMs)
                 }
             }
+            if shard.keepsUploading(line) {
+                return shard.setDeadline(line, .body, after: shard.settings.bodyTimeoutMs)
+            }
             shard.refuseRequest(line, .requestTimeout, "The request body took too long to arrive")
         }
     }
@@ -71,5 +75,6 @@ enum HTTPConversation: Conversation {
 
     static func close(_ line: Line, in shard: inout Shard) {
         shard.dropArriving(line)
+        shard.dropFile(line)
     }
 }

@@ -20,6 +20,7 @@ extension Shard {
     mutating func beginBody(
         _ line: Line, _ bytes: UnsafeRawBufferPointer
     ) {
+        if unsafe isUpload(line, bytes) { return unsafe answerUpload(line, bytes) }
         let headCount = unsafe Int(http.head.pointee.headByteCount)
         let takesBody =
             unsafe !line.flags.contains(.refused)
@@ -82,7 +83,9 @@ extension Shard {
     mutating func takeBody(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
-        let request = unsafe line.arriving.unsafelyUnwrapped
+        guard let request = unsafe line.arriving else {
+            return unsafe takeUploadBody(line, UnsafeRawBufferPointer(start: bytes, count: count))
+        }
         if unsafe request.pointee.chunks == nil {
             let here = unsafe Int(min(UInt64(count), request.pointee.remaining))
             unsafe request.pointee.remaining -= UInt64(here)

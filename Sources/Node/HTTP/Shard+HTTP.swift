@@ -30,6 +30,9 @@ extension Shard {
         {
         case .needMore: return 0
         case .violation(let violation):
+            if violation == .bodyTooLarge, unsafe parsesAsUpload(line, raw) {
+                return unsafe takeLongUpload(line, raw)
+            }
             let isToHead = unsafe raw.starts(with: "HEAD ".utf8)
             unsafe refuseRequest(
                 line, violation.status, ErrorText(violation.sentence), toHead: isToHead, raw: raw)
@@ -72,6 +75,12 @@ extension Shard {
             unsafe beginBody(line, raw)
             return headCount
         }
+    }
+
+    /// Kept apart, so that `takeRequest` stays small.
+    @inline(never)
+    private mutating func takeLongUpload(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Int {
+        unsafe takeHead(line, raw)
     }
 
     /// Whether the request must wait until all earlier requests of the connection are answered. A

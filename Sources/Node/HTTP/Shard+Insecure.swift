@@ -12,6 +12,9 @@ extension Shard {
         if request.method == .post, unsafe request.rawTarget.elementsEqual("/cluster/join".utf8) {
             return routeJoin(line, request, shape)
         }
+        if request.method == .post, unsafe request.rawTarget.elementsEqual("/cluster/file".utf8) {
+            return routePiece(line, request, shape)
+        }
         let reads = request.method == .get || request.method == .head
         var hasSecret =
             unsafe request.field(.authorization) != nil || request.field(.xAPIKey) != nil

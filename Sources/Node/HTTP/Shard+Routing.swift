@@ -138,6 +138,8 @@ extension Shard {
         case .connections, .connection: routeConnections(line, request, shape)
         case .backup: routeBackup(line, request, shape)
         case .snapshot: takeSnapshot(line, shape)
+        case .file: routeFile(line, request, shape)
+        case .filePiece: routePiece(line, request, shape)
         case .join: routeJoin(line, request, shape)
         }
     }

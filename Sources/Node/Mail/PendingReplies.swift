@@ -55,6 +55,8 @@ import Machine
     case account(UInt64)
     /// The creation or deletion of an API key, which takes effect once it is stored.
     case keyChange(UnsafeMutablePointer<KeyChange>)
+    /// A change of a file's record.
+    case file(UnsafeMutablePointer<FileAnswer>)
     /// A save of usage counts to a user's history.
     case usage
     /// A table's settings, which take effect once they are stored.

@@ -499,6 +499,10 @@ extension Shard {
             case .logStep(let step):
                 mail.pending.give(place)
                 unsafe stepAnswered(step, status, body)
+            case .file(let answer):
+                mail.pending.give(place)
+                unsafe answer.move()(status, tag, Array(body))
+                unsafe answer.deallocate()
             case .usage:
                 mail.pending.give(place)
                 usageSaved()

@@ -61,6 +61,7 @@ extension Shard {
         }
         peers.parcels.removeFirst(done)
         announceChanges()
+        noticeFiles()
         serveWaiting()
         if !peers.accounts.isEmpty {
             peers.exchange.send(.adopt(peers.accounts), to: 0)

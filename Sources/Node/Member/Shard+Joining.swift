@@ -30,6 +30,8 @@ extension Shard {
         peers.exchange.send(.asked(call, body: body))
     }
 
+    var filePort: FilePort { FilePort(peers.exchange) }
+
     /// All members; empty: the node is alone.
     var clusterNodes: [ClusterView.Node] {
         mutating get { peers.exchange.view.withLock { $0?.nodes ?? [] } }

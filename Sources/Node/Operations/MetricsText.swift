@@ -1,3 +1,4 @@
+import Files
 import Replication
 import Storage
 
@@ -85,6 +86,17 @@ struct MetricsText {
             "needletail_hook_deliveries", "Webhooks and pushes that were accepted.",
             hooks.deliveries)
         counter("needletail_hook_failures", "Webhooks and pushes that failed.", hooks.failures)
+        let files = snapshot.files
+        gauge(
+            "needletail_files_stored_bytes", "Bytes of files on this disk.",
+            UInt64(files.storedBytes))
+        gauge(
+            "needletail_files_missing", "Files whose bytes this node lacks.", UInt64(files.missing))
+        gauge(
+            "needletail_files_missing_bytes", "The size of those files.", UInt64(files.missingBytes)
+        )
+        gauge(
+            "needletail_files_partial", "Broken-off uploads that are kept.", UInt64(files.partials))
         if let cluster = snapshot.cluster { add(cluster) }
         if isOpenMetrics { text += "# EOF\n" }
     }

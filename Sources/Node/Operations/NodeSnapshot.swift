@@ -1,3 +1,4 @@
+import Files
 import Replication
 import Storage
 
@@ -30,6 +31,7 @@ struct NodeSnapshot {
     var cluster: ClusterView?
     /// The time from a change to its delivery to the last subscriber of a shard.
     var pushes: [UInt64]
+    var files = FileStore.Metrics()
 
     func sum(_ value: (ShardCounters) -> UInt64) -> UInt64 {
         shards.reduce(0) { $0 &+ value($1) }

@@ -1,3 +1,4 @@
+import Files
 import Replication
 import Storage
 
@@ -50,6 +51,10 @@ struct OperationsJSON {
         text += ",\"failed\":\(snapshot.snapshots.failed),\"bytes\":\(snapshot.snapshots.bytes)"
         text += ",\"records\":\(snapshot.snapshots.records)"
         text += ",\"duration_ms\":\(snapshot.snapshots.durationMs)}"
+        text += ",\"files\":{\"stored_bytes\":\(snapshot.files.storedBytes)"
+        text +=
+            ",\"missing\":\(snapshot.files.missing),\"missing_bytes\":\(snapshot.files.missingBytes)"
+        text += ",\"partial\":\(snapshot.files.partials)}"
         if let cluster = snapshot.cluster {
             text += ",\"total_replications\":\(cluster.sent),\"merged\":\(cluster.merged)"
             text += ",\"queue_size\":\(cluster.unstored)"

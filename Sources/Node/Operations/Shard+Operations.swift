@@ -1,3 +1,4 @@
+import Files
 import HTTPAPI
 import Replication
 import Storage
@@ -98,7 +99,7 @@ extension Shard {
             snapshots: store.durability.snapshotter?.metrics ?? Snapshotter.Metrics(),
             hooks: hooks.metrics.withLock { $0 },
             turns: turns, requests: requests, slices: slices,
-            cluster: peers.exchange.view.withLock { $0 }, pushes: pushes)
+            cluster: peers.exchange.view.withLock { $0 }, pushes: pushes, files: fileStore.metrics)
     }
 
     // MARK: Counting

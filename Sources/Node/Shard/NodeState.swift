@@ -1,4 +1,5 @@
 import Buffers
+import Files
 import Machine
 import RedisCommands
 import Storage
@@ -58,12 +59,14 @@ import Synchronization
     /// The figures of each shard. Any shard may read them.
     let metrics: UnsafeMutablePointer<ShardMetrics>
     let facts: NodeFacts
+    let files: FileService
     let stores = unsafe SharedStoreState.make()
     /// Each shard's data from earlier runs. Written before `Durability.isLoaded`, and read once.
     let loaded: UnsafeMutablePointer<LoadedShard.Place>
 
     static func make(
-        shardCount: Int, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int, facts: NodeFacts
+        shardCount: Int, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int, facts: NodeFacts,
+        files: FileStore
     ) throws(SystemError) -> UnsafeMutablePointer<NodeState> {
         let counts = UnsafeMutablePointer<Atomic<Int>>.allocate(capacity: shardCount)
         let flags = UnsafeMutablePointer<WakeFlag>.allocate(capacity: shardCount)
@@ -84,6 +87,7 @@ import Synchronization
             to: NodeState(
                 shardConnections: counts, shardCount: shardCount, mailboxes: boxes,
                 wakeFlags: flags, wakers: wakers, metrics: metrics, facts: facts,
+                files: FileService(files, wakers: (0..<shardCount).map { unsafe wakers[$0] }),
                 socketsMax: socketsMax, clientBytesMax: clientBytesMax, bodyBytesMax: bodyBytesMax))
         return unsafe place
     }
@@ -92,7 +96,8 @@ import Synchronization
         shardConnections: UnsafeMutablePointer<Atomic<Int>>, shardCount: Int,
         mailboxes: UnsafeMutablePointer<Mailbox>, wakeFlags: UnsafeMutablePointer<WakeFlag>,
         wakers: UnsafeMutablePointer<Waker>, metrics: UnsafeMutablePointer<ShardMetrics>,
-        facts: NodeFacts, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int
+        facts: NodeFacts, files: FileService, socketsMax: Int, clientBytesMax: Int,
+        bodyBytesMax: Int
     ) {
         unsafe self.shardConnections = unsafe shardConnections
         self.shardCount = shardCount
@@ -101,6 +106,7 @@ import Synchronization
         unsafe self.wakers = unsafe wakers
         unsafe self.metrics = unsafe metrics
         self.facts = facts
+        self.files = files
         unsafe loaded = .allocate(capacity: shardCount)
         clientMemory = ClientMemory(bytesMax: clientBytesMax)
         bodyShares = Guarded(FairShares(countMax: min(bodyBytesMax, clientBytesMax)))

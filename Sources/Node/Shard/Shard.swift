@@ -291,6 +291,7 @@ import Wire
             store.readDiskWork()
             answerSnapshotWaiters()
             resumeBackups()
+            resumeFiles()
             answerSaves()
         }
     }

@@ -1,6 +1,7 @@
 import HTTPAPI
 import Accounts
 import Buffers
+import Files
 import Glibc
 import HTTP2
 import Keyspace
@@ -134,10 +135,13 @@ public enum Node {
             startedMs: Int64(Clock.wallMs()), directory: directory.fullPath)
         let scheme = certificates == nil ? "http" : "https"
         unsafe settings.nodeAddress = unsafe kept("\"\(scheme)://\(facts.address)\"")
+        let files = FileStore(
+            directory: directory.fullPath, fileBytesMax: configuration.fileBytesMax,
+            quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)
         let state = unsafe try NodeState.make(
             shardCount: shardCount, socketsMax: connectionsMax,
             clientBytesMax: clientBytes - settings.blockPoolBytes * shardCount,
-            bodyBytesMax: settings.bodyBudgetBytes, facts: facts)
+            bodyBytesMax: settings.bodyBudgetBytes, facts: facts, files: files)
         let health = unsafe healthBody(nodeID: directory.nodeID)
 
         log.info(

@@ -28,5 +28,6 @@ extension Shard {
         store.durability.countTakenOver()
         if store.keyspace.count(of: ReservedTable.hooks) > 0 { hooks.call() }
         if !isLoading { resumeAwaitingStreams() }
+        noticeFiles()
     }
 }

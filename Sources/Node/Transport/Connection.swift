@@ -162,6 +162,7 @@ internal import Wire
     case filler(UInt64)
     case listing(UnsafeMutablePointer<Listing>)
     case backup
+    case file(Unmanaged<FileExchange>)
     /// Live updates: the number of the stream.
     case events(UInt32)
 }

@@ -245,6 +245,7 @@ extension Shard {
         if let listing = unsafe listing(of: line) { return unsafe continueListing(line, listing) }
         if case .filler = line.stream { produceFiller(line) }
         if case .backup = line.stream { continueBackup(line) }
+        if case .file = line.stream { continueFile(line) }
     }
 
     mutating func dropSent(_ line: Line) {

@@ -19,6 +19,8 @@ public final class LiveBackup: @unchecked Sendable {
     private let ready = Guarded(Next.waiting)
     /// Only the worker touches it. Closing a deleted file waits for the disk, too.
     private var writer: BackupWriter?
+    /// Keeps the bytes of files on the disk while the backup exists. Only its shard sets it.
+    public var heldFiles: (any Sendable)?
 
     /// nil: another backup is in progress.
     public init?(_ snapshotter: Snapshotter, rules: [String], waking waker: Waker) {

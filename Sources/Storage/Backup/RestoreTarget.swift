@@ -12,6 +12,7 @@ public final class RestoreTarget {
     private let directory: String
     private let disk: FileDisk
     private var file: (open: DiskFile, bytes: Int)?
+    private var hasFiles = false
 
     /// Refuses a directory that has anything but what a failed restore leaves.
     public static func requireEmpty(_ directory: String) throws(LoadFailure) {
@@ -24,7 +25,8 @@ public final class RestoreTarget {
         if let name = names.first(where: { ![folder, "lock", "lost+found"].contains($0) }) {
             throw LoadFailure("\(directory) is not empty (it has \(name)); give a new directory")
         }
-        for name in ["lock", folder, "\(folder)/\(FileNames.logs)"] {
+        for name in ["lock", folder, "\(folder)/\(FileNames.logs)", "\(folder)/\(FileNames.files)"]
+        {
             var status = stat()
             if unsafe lstat("\(directory)/\(name)", &status) == 0,
                 status.st_mode & S_IFMT == S_IFLNK
@@ -51,6 +53,10 @@ public final class RestoreTarget {
             switch piece {
             case .file(let path):
                 try closeFile()
+                if path.hasPrefix(FileNames.files), !hasFiles {
+                    try disk.makeDirectory(staged(FileNames.files))
+                    hasFiles = true
+                }
                 file = (try disk.create(staged(path)), 0)
             case .contents(let bytes):
                 guard let (open, offset) = file else { return }
@@ -65,6 +71,7 @@ public final class RestoreTarget {
         let report = try asking { () throws(DiskFailure) in
             try closeFile()
             try disk.syncDirectory(staged(FileNames.logs))
+            if hasFiles { try disk.syncDirectory(staged(FileNames.files)) }
             let folder = try disk.open(Self.folder, forWriting: false)
             defer { disk.close(folder) }
             return try Salvage(FileDisk(directory: folder.number)).report
@@ -76,7 +83,10 @@ public final class RestoreTarget {
         guard report.node != nil else { throw LoadFailure("the backup has no manifest") }
         try asking { () throws(DiskFailure) in
             let names = try disk.list(Self.folder)
-            for name in [FileNames.snapshot, FileNames.logs, FileNames.options, FileNames.manifest]
+            for name in [
+                FileNames.snapshot, FileNames.logs, FileNames.files, FileNames.options,
+                FileNames.manifest,
+            ]
             where names.contains(name) {
                 try disk.rename(staged(name), to: name)
                 try disk.syncDirectory("")
@@ -86,7 +96,7 @@ public final class RestoreTarget {
 
     /// Removes the folder, with whatever has not moved into place.
     public func discard() {
-        for folder in [staged(FileNames.logs), Self.folder] {
+        for folder in [staged(FileNames.logs), staged(FileNames.files), Self.folder] {
             for name in (try? disk.list(folder)) ?? [] { try? disk.remove("\(folder)/\(name)") }
             unsafe rmdir("\(directory)/\(folder)")
         }

@@ -6,6 +6,7 @@ public enum HTTPStatus: UInt16, Sendable, BitwiseCopyable, CaseIterable {
     case created = 201
     case accepted = 202
     case noContent = 204
+    case partialContent = 206
     case movedPermanently = 301
     case found = 302
     case seeOther = 303
@@ -50,6 +51,7 @@ public enum HTTPStatus: UInt16, Sendable, BitwiseCopyable, CaseIterable {
         case .created: "HTTP/1.1 201 Created\r\n"
         case .accepted: "HTTP/1.1 202 Accepted\r\n"
         case .noContent: "HTTP/1.1 204 No Content\r\n"
+        case .partialContent: "HTTP/1.1 206 Partial Content\r\n"
         case .movedPermanently: "HTTP/1.1 301 Moved Permanently\r\n"
         case .found: "HTTP/1.1 302 Found\r\n"
         case .seeOther: "HTTP/1.1 303 See Other\r\n"

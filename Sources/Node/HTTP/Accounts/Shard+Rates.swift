@@ -72,6 +72,7 @@ extension Shard {
         let path = request.path
         return request.method != .options
             && !(path.equals("/health") || path.equals("/ready") || path.equals("/metrics"))
+            && !path.equals("/cluster/file")
     }
 
     private mutating func subject(of request: borrowing Request, _ line: Line) -> RateSubject {

@@ -67,6 +67,11 @@ extension Shard {
             guard let table = unsafe store.table(path.table, adding: true) else {
                 return replyError(line, shape, .insufficientStorage, .tooManyTables)
             }
+            if store.rules(of: table).write == .folder, settings.write ?? .owner != .owner {
+                return replyError(
+                    line, shape, .conflict,
+                    "The write rule of files is owner: a token's write list opens other folders")
+            }
             storeSettings(line, shape, table, settings)
         }
     }

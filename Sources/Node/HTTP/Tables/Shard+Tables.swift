@@ -184,7 +184,8 @@ extension Shard {
         }
         var command = unsafe Command(
             .put, key, by: work.asker.principal,
-            reach: store.writing(work.table, work.asker).reach(at: work.key),
+            reach: store.writing(work.table, work.asker).reach(
+                at: work.key, deletes: work.kind == .delete),
             value: work.form == .record
                 ? Value(.json, work.value)
                 : Value(.bytes, work.value, contentType: work.contentType))
@@ -290,7 +291,7 @@ extension Shard {
     @inline(__always)
     mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
         let access = store.writing(work.table, work.asker)
-        guard unsafe access.admits(work.key) else {
+        guard unsafe access.reach(at: work.key, deletes: work.kind == .delete) != .nothing else {
             return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.asker))
         }
         if let record, !access.covers(record) { return .error(.unauthorized, Self.notOwner) }

@@ -1,0 +1,112 @@
+/// Which versions the records name, which of them are on this disk, and how many bytes each user's
+/// folder holds. It does no I/O and reads no clock.
+struct Ledger {
+    struct Version {
+        var size = 0
+        var sha256 = ""
+        /// The node that wrote the record, which is asked for the bytes first.
+        var origin: UInt8 = 0
+        var records = 0
+        /// Transfers that need the bytes, whether a record names them or not.
+        var holds = 0
+        var isHere = false
+    }
+
+    /// An upload that has not ended well, or not yet.
+    struct Partial: Equatable {
+        let folder: Tag
+        /// The uploader and the path.
+        let slot: Tag
+        let id: VersionID
+        var size = 0
+        var endsAtMs: UInt64 = 0
+
+        /// An upload takes at least a block of the disk, so the quota also bounds their number.
+        var charge: Int { max(size, 4096) }
+    }
+
+    /// A rename in a cluster may arrive as the deletion first, and a download looks up the record
+    /// before it holds the version. So unused bytes stay this long.
+    static let graceMs: UInt64 = 2000
+
+    private var records: [Tag: (id: VersionID, folder: Tag, size: Int)] = [:]
+    private(set) var versions: [VersionID: Version] = [:]
+    /// Versions on the disk that nobody needs, and from when they may be removed.
+    private var unused: [VersionID: UInt64] = [:]
+    private var usage: [Tag: Int] = [:]
+    /// Broken-off uploads, by slot.
+    private(set) var partials: [Tag: Partial] = [:]
+    private(set) var missing: Set<VersionID> = []
+    private(set) var missingBytes = 0
+    private(set) var storedBytes = 0
+
+    /// A record has changed. `entry` is nil if it is gone.
+    mutating func note(
+        _ key: Tag, in folder: Tag, _ entry: FileEntry?, origin: UInt8, nowMs: UInt64
+    ) {
+        let old = records.removeValue(forKey: key)
+        if let entry, let id = entry.id {
+            records[key] = (id, folder, entry.size)
+            charge(entry.size, to: folder)
+            change(id, nowMs: nowMs) {
+                ($0.size, $0.sha256, $0.origin) = (entry.size, entry.sha256, origin)
+                $0.records += 1
+            }
+        }
+        guard let old else { return }
+        charge(-old.size, to: old.folder)
+        change(old.id, nowMs: nowMs) { $0.records -= 1 }
+    }
+
+    /// The only way to change a version: it keeps `missing`, `unused` and the sums right.
+    mutating func change(_ id: VersionID, nowMs: UInt64, _ body: (inout Version) -> Void) {
+        var version = versions[id] ?? Version()
+        if missing.remove(id) != nil { missingBytes -= version.size }
+        if version.isHere { storedBytes -= version.size }
+        body(&version)
+        if version.isHere { storedBytes += version.size }
+        if version.records > 0, !version.isHere {
+            missing.insert(id)
+            missingBytes += version.size
+        }
+        let isNeeded = version.records + version.holds > 0
+        unused[id] = version.isHere && !isNeeded ? nowMs + Self.graceMs : nil
+        versions[id] = version.isHere || isNeeded ? version : nil
+    }
+
+    func hasUnused(dueAt nowMs: UInt64) -> Bool { unused.values.contains { $0 <= nowMs } }
+
+    /// Forgets the versions that were due at this time. The caller removes their bytes.
+    mutating func takeUnused(dueAt timeMs: UInt64) -> [VersionID] {
+        let due = unused.compactMap { $0.value <= timeMs ? $0.key : nil }
+        for id in due { change(id, nowMs: timeMs) { $0.isHere = false } }
+        return due
+    }
+
+    // MARK: Quotas
+
+    func bytes(in folder: Tag) -> Int { usage[folder, default: 0] }
+
+    mutating func charge(_ bytes: Int, to folder: Tag) {
+        let sum = self.bytes(in: folder) + bytes
+        usage[folder] = sum == 0 ? nil : sum
+    }
+
+    /// Returns the upload that it replaces.
+    mutating func keep(_ partial: Partial) -> Partial? {
+        let replaced = takePartial(partial.slot)
+        partials[partial.slot] = partial
+        charge(partial.charge, to: partial.folder)
+        return replaced
+    }
+
+    mutating func takePartial(_ slot: Tag) -> Partial? {
+        guard let partial = partials.removeValue(forKey: slot) else { return nil }
+        charge(-partial.charge, to: partial.folder)
+        return partial
+    }
+
+    mutating func takePartials(endedAt nowMs: UInt64) -> [Partial] {
+        partials.values.filter { $0.endsAtMs <= nowMs }.compactMap { takePartial($0.slot) }
+    }
+}
