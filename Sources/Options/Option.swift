@@ -181,6 +181,19 @@ public struct Meaning: Sendable {
             { text in Address(text).flatMap { ports.contains($0.port) ? $0 : nil } }, set)
     }
 
+    static func ports(
+        _ set: @escaping @Sendable (inout Configuration, ClosedRange<UInt16>) -> Void
+    ) -> Meaning {
+        Meaning(
+            "LO-HI", "a range of ports from 1024 to 65535, as in 50000-50099",
+            { text in
+                let ends = text.split(separator: "-", omittingEmptySubsequences: false)
+                    .map { ValueText.whole($0).flatMap(UInt16.init(exactly:)) ?? 0 }
+                return ends.count == 2 && ends[0] >= 1024 && ends[0] <= ends[1]
+                    ? ends[0]...ends[1] : nil
+            }, set)
+    }
+
     /// A comma-separated list of addresses and CIDR blocks.
     static func networks(
         _ set: @escaping @Sendable (inout Configuration, [String]) -> Void

@@ -47,6 +47,23 @@ extension Option {
             doc: "A further listener, for /ready, /metrics, /stats, /membership and /admin/. The "
                 + "main one then answers them with 404. Open the admin's console here."),
         Option(
+            "ftp", .node, .address(ports: 0...65535) { $0.ftpListen = $1 },
+            default: .automatic("none: files travel over HTTP alone"),
+            doc: "A further listener, for FTP. With a certificate it also speaks explicit FTPS."),
+        Option(
+            "ftp-passive", .node, .ports { $0.ftpPassivePorts = $1 },
+            default: .automatic("any free port"),
+            doc: "The ports on which FTP's passive mode waits for data connections. Open them in "
+                + "the firewall."),
+        Option(
+            "ftp-address", .node,
+            .text("HOST", "a host's name or IPv4 address", where: { Address($0 + ":1") != nil }) {
+                $0.ftpHost = $1
+            },
+            default: .automatic("the address that the client connected to"),
+            doc: "The address that PASV tells clients; needed behind NAT. A name is resolved once, "
+                + "at the start."),
+        Option(
             "advertise", .node, .address(ports: 1...65535) { $0.advertise = $1 },
             default: .automatic("the listen address"),
             doc: "The address under which others reach this node; needed behind 0.0.0.0 or NAT."),
@@ -394,9 +411,6 @@ extension Option {
 
     private static let later: [Option] = [
         upcoming("resp-cluster", "proxy|redirect", "Whether RESP clients get -MOVED."),
-        upcoming("ftp", "HOST:PORT", "A listener for FTP."),
-        upcoming("ftp-passive", "LO-HI", "The ports of FTP's passive mode."),
-        upcoming("ftp-address", "HOST", "The address FTP's passive mode tells clients."),
         upcoming("election-ms", "LO-HI", "The span of Raft election timeouts."),
         upcoming("replicas", "N|auto", "The copies of each record in a cluster."),
     ]

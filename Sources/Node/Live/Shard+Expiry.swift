@@ -24,7 +24,7 @@ extension Shard {
         endStream(line)
     }
 
-    /// Ends the streams, listings, WebSockets and Redis sessions of revoked logins.
+    /// Ends the streams, listings, WebSockets, and sessions of Redis and FTP of revoked logins.
     mutating func endSessions() {
         let ends = accounts.authenticator.takeEnds()
         for index in transport.lineNumbers where transport.line(index).state == .open {
@@ -48,6 +48,9 @@ extension Shard {
                 if unsafe stream.pointee.flags.contains(.needsToken) {
                     expireStream(line, number)
                 }
+            }
+            if let session = line.ftp, isEnded(session.credential, ends) {
+                endFTP(session, because: .revoked)
             }
             if let session = unsafe line.resp {
                 let credential = unsafe Credential(

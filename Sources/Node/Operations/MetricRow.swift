@@ -64,6 +64,21 @@ struct MetricRow: Sendable {
             MetricRow(
                 "needletail_websockets_opened", .counter, "WebSocket connections served."
             ) { $0.webSocketsOpened },
+            MetricRow("needletail_ftp_sessions_open", .gauge, "FTP sessions open now.") {
+                $0.ftpSessionsOpen
+            },
+            MetricRow(
+                "needletail_ftp_transfers_completed", .counter,
+                "Uploads, downloads and listings of FTP that ended with 226."
+            ) { $0.ftpTransfersCompleted },
+            MetricRow(
+                "needletail_ftp_transfers_failed", .counter,
+                "Transfers of FTP that began and did not end with 226."
+            ) { $0.ftpTransfersFailed },
+            MetricRow(
+                "needletail_ftp_strangers", .counter,
+                "Data connections refused because their address was not the FTP client's."
+            ) { $0.ftpStrangers },
         ]
         + logins("accepted") { $0.loginsAccepted } + logins("refused") { $0.loginsRefused }
         + logins("throttled") { $0.loginsThrottled }

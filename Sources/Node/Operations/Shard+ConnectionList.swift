@@ -96,6 +96,7 @@ extension Shard {
         let (node, bytesMax) = (ownAddress, Self.connectionBytesMax / store.shardCount)
         for index in transport.lineNumbers where transport.line(index).state == .open {
             let line = transport.line(index)
+            if line.ftp?.passive == index { continue }
             if closing == nil { rows.count += 1 }
             guard rows.text.count < bytesMax else { continue }
             let address = SocketAddress.peer(of: transport.fd(of: line))?.text ?? ""
@@ -126,6 +127,9 @@ extension Shard {
         switch line.session {
         case .unknown, .http: name = "http"
         case .http2: name = "http2"
+        case .ftp:
+            name = line.ftp?.control == line.number ? "ftp" : "ftp-data"
+            asker = line.ftp?.credential.asker ?? .nobody
         case .resp(let session):
             name = "resp"
             asker = unsafe session.pointee.context.asker

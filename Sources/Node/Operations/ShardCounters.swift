@@ -36,6 +36,12 @@ struct ShardCounters: BitwiseCopyable {
     var webSocketsOpen: UInt64 = 0
     var webSocketsOpened: UInt64 = 0
 
+    var ftpSessionsOpen: UInt64 = 0
+    var ftpTransfersCompleted: UInt64 = 0
+    var ftpTransfersFailed: UInt64 = 0
+    /// Data connections from or to another address than the client's.
+    var ftpStrangers: UInt64 = 0
+
     var loginsAccepted: UInt64 = 0
     var loginsRefused: UInt64 = 0
     var loginsThrottled: UInt64 = 0

@@ -120,7 +120,7 @@ extension Shard {
         "WRONGPASS invalid username-password pair or user is disabled."
     }
 
-    private static var secretBytesMax: Int { 1024 }
+    static var secretBytesMax: Int { 1024 }
 
     /// Sends a name and a secret to shard 0, which handles logins. Later commands on the connection
     /// wait for the answer, because they may depend on who the client is.
@@ -161,16 +161,7 @@ extension Shard {
         _ line: Line, _ status: HTTPStatus, _ body: UnsafeRawBufferPointer
     ) {
         switch status {
-        case .ok:
-            var caller = Caller.invalid
-            if case .found(let range) = unsafe JSONScanner.find("token", in: body), range.count > 2
-            {
-                let token = unsafe UnsafeRawBufferPointer(
-                    rebasing: body[(range.lowerBound + 1)..<(range.upperBound - 1)])
-                caller = unsafe accounts.authenticator.caller(
-                    token: token.bytes, nowS: turn.wallMs / 1000, owners: store.owners)
-            }
-            logInEnded(line, .accepted, caller)
+        case .ok: unsafe logInEnded(line, .accepted, caller(inLoginReply: body))
         case .serviceUnavailable: logInEnded(line, .busy)
         case .tooManyRequests: logInEnded(line, .throttled)
         default: logInEnded(line, .refused)

@@ -54,6 +54,9 @@ extension Shard {
             case .http2:
                 step = unsafe HTTP2Conversation.receive(
                     line, bytes + used, count: count - used, in: &self)
+            case .ftp:
+                step = unsafe FTPConversation.receive(
+                    line, bytes + used, count: count - used, in: &self)
             }
             // Once a turn has worked on a long value, the clock is read after every request.
             if replyMemory.bytesMade > 0 { watchShare(line) }
@@ -96,6 +99,7 @@ extension Shard {
         case .resp: RESPConversation.rest(line, in: &self)
         case .webSocket: WebSocketConversation.rest(line, in: &self)
         case .http2: HTTP2Conversation.rest(line, in: &self)
+        case .ftp: FTPConversation.rest(line, in: &self)
         case .unknown:
             // A TLS handshake has the same timeout as a request's head.
             guard isInHandshake(line) else { return HTTPConversation.rest(line, in: &self) }
@@ -105,12 +109,19 @@ extension Shard {
         }
     }
 
+    /// The driver or TLS receives no more from a socket.
+    mutating func socketEnded(_ line: Line, result: Int32) {
+        if case .ftp = line.session, takeFTPEnd(line, result: result) { return }
+        peerEnded(line, result: result)
+    }
+
     mutating func expireSession(_ line: Line) {
         switch line.session {
         case .http, .unknown: HTTPConversation.expire(line, in: &self)
         case .resp: RESPConversation.expire(line, in: &self)
         case .webSocket: WebSocketConversation.expire(line, in: &self)
         case .http2: HTTP2Conversation.expire(line, in: &self)
+        case .ftp: FTPConversation.expire(line, in: &self)
         }
     }
 
@@ -120,6 +131,7 @@ extension Shard {
         case .resp: RESPConversation.drain(line, in: &self)
         case .webSocket: WebSocketConversation.drain(line, in: &self)
         case .http2: HTTP2Conversation.drain(line, in: &self)
+        case .ftp: FTPConversation.drain(line, in: &self)
         }
     }
 
@@ -129,6 +141,7 @@ extension Shard {
         case .resp: RESPConversation.close(line, in: &self)
         case .webSocket: WebSocketConversation.close(line, in: &self)
         case .http2: HTTP2Conversation.close(line, in: &self)
+        case .ftp: FTPConversation.close(line, in: &self)
         }
     }
 

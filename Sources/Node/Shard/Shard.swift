@@ -53,6 +53,7 @@ import Wire
 
     static let respListener: UInt32 = 1
     static let operationsListener: UInt32 = 2
+    static let ftpListener: UInt32 = 3
     /// How soon a shard tries again when a mailbox was too full for its answers.
     private static let backlogRetryMs: UInt64 = 1
     /// Changes are sent before replies if they go to at most this many subscribers.
@@ -283,7 +284,7 @@ import Wire
             }
         case .accepted: assignToShard(completion.result, listener: completion.index)
         case .acceptStopped: acceptStopped(completion.index, completion.result)
-        case .ended: peerEnded(transport.line(completion.index), result: completion.result)
+        case .ended: socketEnded(transport.line(completion.index), result: completion.result)
         case .closed: closed(transport.line(completion.index))
         case .woken:
             readLogins()

@@ -40,6 +40,7 @@ import Wire
     var isLocalMode = false
     /// Whether there is an `ADMIN_PASSWORD`.
     var hasAdmin = false
+    var ftp = FTPSettings()
 
     /// After a connection has used its whole share of a turn, its share of the next turn is divided
     /// by this.

@@ -78,6 +78,7 @@ public enum Node {
         let listener = try Listener.listen(on: address)
         let respListener = try listen(on: configuration.respListen)
         let operationsListener = try listen(on: configuration.operationsListen)
+        let ftpListener = try listen(on: configuration.ftpListen)
         var bootstrap = try ClusterBootstrap(
             configuration, nodeID: directory.nodeID, bound: listener.address,
             directory: directory.path, log: log, whyUnreadable: TokenKeys.whyUnreadable)
@@ -116,7 +117,9 @@ public enum Node {
         settings.hasAdmin = configuration.adminPassword != nil
         settings.isLocalMode =
             settings.listenerIsLoopback && respListener?.address.isLoopback != false
-            && operationsListener?.address.isLoopback != false && !settings.hasAdmin
+            && operationsListener?.address.isLoopback != false
+            && ftpListener?.address.isLoopback != false && !settings.hasAdmin
+        settings.ftp = try FTPSettings(configuration)
         var limits = StoreLimits()
         limits.valueBytesMax = configuration.valueBytesMax
         limits.memoryBytesMax = keyspace.memoryBytesMax * shardCount
@@ -153,6 +156,7 @@ public enum Node {
         logIO(choice, log)
         warnOfNetworkSettings(configuration, listener.address, log)
         if let operationsListener { warnOfNoTLS(configuration, operationsListener.address, log) }
+        if let ftpListener { warnOfNoTLS(configuration, ftpListener.address, log) }
         if let refusal = ScriptMachine.timerRefusal {
             log.warn("only the admin may run scripts", ("why", "\(refusal)"))
         }
@@ -196,7 +200,9 @@ public enum Node {
         let hooks = HookExchange(configuration, accounts.shared, exchange, log)
         unsafe state.pointee.hooks = hooks
         let report = ShardReport(expecting: shardCount)
-        let listenerFDs = [listener.release(), respListener?.fd, operationsListener?.fd]
+        let listenerFDs = [
+            listener.release(), respListener?.fd, operationsListener?.fd, ftpListener?.fd,
+        ]
         for number in 0..<shardCount {
             let start = unsafe ShardStart(
                 number: number, settings: settings, limits: limits, state: state, choice: choice,
@@ -257,6 +263,7 @@ public enum Node {
         if let operationsListener {
             log.info("listening for operations", ("addr", operationsListener.address.text))
         }
+        if let ftpListener { log.info("listening for FTP", ("addr", ftpListener.address.text)) }
         let signal = wait(signals, renewing: certificates)
         log.info("draining", ("signal", signal == SIGINT ? "SIGINT" : "SIGTERM"), ("addr", bound))
         var drainMs = UInt64(configuration.drainTimeoutMs)

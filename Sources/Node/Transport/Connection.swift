@@ -34,6 +34,8 @@ internal import Wire
         case webSocket(UnsafeMutablePointer<WebSocketSession>)
         /// An HTTP/2 connection. Each of its streams has a `Line` of its own.
         case http2(HTTP2Session)
+        /// One of the sockets of an FTP session. Each holds a reference.
+        case ftp(Unmanaged<FTPSession>)
     }
 
     /// What the deadline is for.

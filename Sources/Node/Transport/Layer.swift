@@ -96,6 +96,9 @@ extension Transport {
         driver.receive(line.number)
     }
 
+    /// For the line of a listening socket; see `Driver.awaitClient`.
+    func awaitClient(_ line: Line) { driver.awaitClient(line.number) }
+
     mutating func close(_ line: Line) {
         if let layer = unsafe line.layer,
             case .stream(let stream, let carrier) = unsafe layer.pointee.kind
@@ -131,6 +134,9 @@ extension Transport {
     }
 
     // MARK: TLS
+
+    var hasTLS: Bool { certificates != nil }
+    var requiresTLS: Bool { certificates?.isRequired == true }
 
     /// Sends the buffered encrypted bytes, unless a send is in flight. True: this completed the
     /// line's own send.
@@ -176,6 +182,13 @@ extension Transport {
         guard !line.flags.contains(.awaitsFrames) else { return }
         line.flags.insert(.awaitsFrames)
         carriers.append(carrier)
+    }
+
+    /// The state of the line's own TLS session; nil if it has none.
+    func tlsPhase(of line: Line) -> TLSSession.Phase? {
+        guard let layer = unsafe line.layer, case .secure(let session) = unsafe layer.pointee.kind
+        else { return nil }
+        return session.phase
     }
 
     /// Whether the line's bytes travel in TLS.

@@ -24,6 +24,12 @@
         return unsafe session
     }
 
+    /// The session, if the socket belongs to one of FTP.
+    var ftp: FTPSession? {
+        guard case .ftp(let session) = session else { return nil }
+        return unsafe session.takeUnretainedValue()
+    }
+
     /// Whether the connection is an HTTP event stream. Further input from its client is ignored.
     var isEventStream: Bool {
         @inline(__always) get {
@@ -38,7 +44,7 @@
     var isRequestReply: Bool {
         @inline(__always) get {
             switch session {
-            case .webSocket, .http2: false
+            case .webSocket, .http2, .ftp: false
             case .unknown, .http, .resp: true
             }
         }

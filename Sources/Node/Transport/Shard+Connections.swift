@@ -44,6 +44,23 @@ extension Shard {
         if settings.logsRefusals { line.flags.insert(.logsRefusals) }
         transport.driver.open(line.number, fd: fd)
         transport.driver.receive(line.number)
+        if listener == Self.ftpListener { beginFTP(line) }
+    }
+
+    /// A line for a socket that this shard has made itself. nil: the node has no room for it, and
+    /// the socket is closed.
+    mutating func adopt(_ fd: Int32) -> Line? {
+        unsafe state.pointee.shardConnections[number].add(1, ordering: .relaxed)
+        guard let line = admit(on: fd) else {
+            Glibc.close(fd)
+            return nil
+        }
+        transport.driver.open(line.number, fd: fd)
+        guard !line.flags.contains(.refused) else {
+            close(line)
+            return nil
+        }
+        return line
     }
 
     /// Whether only this machine can reach the listener that accepted the connection.
@@ -234,7 +251,7 @@ extension Shard {
 
     /// Everything has been sent: closes the sending direction and waits a while for the peer to
     /// close.
-    private mutating func linger(_ line: Line) {
+    mutating func linger(_ line: Line, forMs waitMs: UInt64 = ShardSettings.lingerMs) {
         if line.flags.contains(.peerEnded) { return close(line) }
         releaseInput(line)
         line.state = .lingering
@@ -243,7 +260,7 @@ extension Shard {
             line.flags.remove(.receivePaused)
             transport.receive(line)
         }
-        setDeadline(line, .linger, after: ShardSettings.lingerMs)
+        setDeadline(line, .linger, after: waitMs)
     }
 
     mutating func close(_ line: Line) {

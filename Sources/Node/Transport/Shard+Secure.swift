@@ -15,13 +15,20 @@ extension Shard {
 
     /// The first byte of a connection announces TLS. False: this node has no certificate, or no memory.
     mutating func beginTLS(_ line: Line, _ bytes: UnsafeRawBufferPointer) -> Bool {
-        guard let context = transport.certificates?.context, let session = TLSSession(context)
+        guard addTLS(to: line, for: .node), let layer = unsafe line.layer else { return false }
+        unsafe receivedSecured(line, layer, bytes)
+        return true
+    }
+
+    /// The connection's next bytes are a handshake. False: there is no certificate, or no memory.
+    mutating func addTLS(to line: Line, for purpose: TLSSession.Purpose) -> Bool {
+        guard let context = transport.certificates?.context,
+            let session = TLSSession(context, for: purpose)
         else { return false }
         let layer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
         unsafe layer.initialize(to: Layer(.secure(session)))
         unsafe line.layer = unsafe layer
         metrics.counters.tlsConnections &+= 1
-        unsafe receivedSecured(line, layer, bytes)
         return true
     }
 
@@ -95,7 +102,7 @@ extension Shard {
         if unsafe transport.flushEncrypted(line, layer) { sent(line, result: 0) }
         switch session.phase {
         case .handshake, .open: break
-        case .ended: peerEnded(line, result: 0)
+        case .ended: socketEnded(line, result: 0)
         case .failed:
             metrics.counters.tlsFailures &+= 1
             // Let the TLS alert reach the client before closing: it explains the error.
@@ -118,11 +125,5 @@ extension Shard {
     }
 
     /// Whether the TLS handshake is still in progress.
-    mutating func isInHandshake(_ line: Line) -> Bool {
-        guard let layer = unsafe line.layer, case .secure(let session) = unsafe layer.pointee.kind
-        else {
-            return false
-        }
-        return session.phase == .handshake
-    }
+    mutating func isInHandshake(_ line: Line) -> Bool { transport.tlsPhase(of: line) == .handshake }
 }

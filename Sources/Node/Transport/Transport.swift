@@ -63,7 +63,7 @@ import Synchronization
     var handshakeTurn: UInt32 = 0
     var handshakeNs: UInt64 = 0
 
-    /// The listening sockets of the shard that accepts: the main one, and the one for RESP alone.
+    /// The listening sockets of the shard that accepts: the main one, and the further ones.
     let listenerFDs: UnsafeMutablePointer<Int32>
     var acceptRetryMs: UInt64? = nil
     /// The shard accepts no more connections and requests.
@@ -71,7 +71,7 @@ import Synchronization
     /// When the next check for stalled connections is due.
     var stalledCheckMs: UInt64 = 0
 
-    static let listenersMax = 3
+    static let listenersMax = 4
 
     static func make(
         driver: Driver, slotCount: Int, blockPoolBytes: Int, certificates: Certificates?,

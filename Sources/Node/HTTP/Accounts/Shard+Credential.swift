@@ -25,6 +25,16 @@ extension Shard {
         return credential
     }
 
+    /// The user whose token is in the body of a `LoginReply`.
+    mutating func caller(inLoginReply body: UnsafeRawBufferPointer) -> Caller {
+        guard case .found(let range) = unsafe JSONScanner.find("token", in: body), range.count > 2
+        else { return .invalid }
+        let token = unsafe UnsafeRawBufferPointer(
+            rebasing: body[(range.lowerBound + 1)..<(range.upperBound - 1)])
+        return unsafe accounts.authenticator.caller(
+            token: token.bytes, nowS: turn.wallMs / 1000, owners: store.owners)
+    }
+
     mutating func credential(of caller: Caller) -> Credential {
         guard case .user(let principal) = caller else { return Credential() }
         if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }

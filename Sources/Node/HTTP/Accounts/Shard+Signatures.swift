@@ -14,6 +14,12 @@ extension Shard {
 
     @inline(never)
     private mutating func mustCheckSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
+        let place = unsafe tokenPlace(in: raw) ?? 0..<0
+        return unsafe awaitsSignature(line, ofToken: UnsafeRawBufferPointer(rebasing: raw[place]))
+    }
+
+    /// The same for a token by itself.
+    mutating func awaitsSignature(_ line: Line, ofToken raw: UnsafeRawBufferPointer) -> Bool {
         // More input has arrived, but the check is still in flight.
         if line.flags.contains(.awaitsSignature) { return true }
         // The request has already waited for the worker. If the worker's result was lost, the shard
@@ -22,10 +28,8 @@ extension Shard {
             line.flags.remove(.signatureChecked)
             return false
         }
-        guard let place = unsafe tokenPlace(in: raw), let checks = unsafe accounts.signatures else {
-            return false
-        }
-        let token = unsafe UnsafeRawBufferPointer(rebasing: raw[place]).bytes
+        guard raw.count > 0, let checks = unsafe accounts.signatures else { return false }
+        let token = unsafe raw.bytes
         guard
             let (keys, seen) = accounts.authenticator.keysToCheck(
                 token, nowS: turn.wallMs / 1000)

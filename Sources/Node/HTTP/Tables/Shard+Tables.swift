@@ -451,8 +451,10 @@ extension Shard {
         tag: (version: UInt64, stamp: Stamp)?, _ extras: AnswerExtras,
         _ body: UnsafeRawBufferPointer, _ long: SharedBytes? = nil
     ) {
-        if unsafe line.resp != nil {
-            return unsafe logInAnswered(line, status, body)
+        switch line.session {
+        case .resp: return unsafe logInAnswered(line, status, body)
+        case .ftp: return unsafe ftpLoginAnswered(line, status, body)
+        default: break
         }
         if line.flags.contains(.logsRefusals) { unsafe logRefusal(line, status, body: body) }
         let writer = beginAnswer(
