@@ -52,6 +52,9 @@ static const unsigned char docs_js[] = {
 static const unsigned char markdown_js[] = {
 #embed "files/markdown.js"
 };
+static const unsigned char console_uploads_js[] = {
+#embed "files/console/uploads.js"
+};
 static const unsigned char console_api_js[] = {
 #embed "files/console/api.js"
 };
@@ -118,6 +121,9 @@ static const unsigned char view_overview_js[] = {
 static const unsigned char view_sign_in_js[] = {
 #embed "files/console/views/sign-in.js"
 };
+static const unsigned char view_files_js[] = {
+#embed "files/console/views/files.js"
+};
 static const unsigned char view_usage_js[] = {
 #embed "files/console/views/usage.js"
 };
@@ -162,6 +168,9 @@ static const unsigned char sessions_md[] = {
 };
 static const unsigned char install_md[] = {
 #embed "../../docs/guides/install.md"
+};
+static const unsigned char receive_files_md[] = {
+#embed "../../docs/guides/receive-files.md"
 };
 static const unsigned char tls_md[] = {
 #embed "../../docs/guides/tls.md"
@@ -285,6 +294,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/client.js", SCRIPT, client_js),
     FILE("/assets/docs.js", SCRIPT, docs_js),
     FILE("/assets/markdown.js", SCRIPT, markdown_js),
+    FILE("/assets/console/uploads.js", SCRIPT, console_uploads_js),
     FILE("/assets/console/api.js", SCRIPT, console_api_js),
     FILE("/assets/console/console.css", STYLE, console_console_css),
     FILE("/dashboard", HTML, console_dashboard_html),
@@ -307,6 +317,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/console/views/one-key.js", SCRIPT, view_one_key_js),
     FILE("/assets/console/views/overview.js", SCRIPT, view_overview_js),
     FILE("/assets/console/views/sign-in.js", SCRIPT, view_sign_in_js),
+    FILE("/assets/console/views/files.js", SCRIPT, view_files_js),
     FILE("/assets/console/views/usage.js", SCRIPT, view_usage_js),
     FILE("/assets/search.js", SCRIPT, search_js),
     FILE("/assets/docs/README.md", MARKDOWN, readme_md),
@@ -322,6 +333,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/scripts.md", MARKDOWN, scripts_md),
     FILE("/assets/docs/sessions.md", MARKDOWN, sessions_md),
     FILE("/assets/docs/install.md", MARKDOWN, install_md),
+    FILE("/assets/docs/receive-files.md", MARKDOWN, receive_files_md),
     FILE("/assets/docs/tls.md", MARKDOWN, tls_md),
     FILE("/assets/docs/proxy.md", MARKDOWN, proxy_md),
     FILE("/assets/docs/upgrade.md", MARKDOWN, upgrade_md),

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import json
 import os
+import pathlib
 import shutil
 import subprocess
 import sys
@@ -22,7 +23,7 @@ from node import ADMIN, Node, name_of, report
 
 import cluster.nodes
 import harness.node
-from harness import until
+from harness import ftp, until
 from harness.http1 import Link
 from harness.ports import free_port
 from harness.resp import Redis
@@ -316,6 +317,97 @@ async def the_admin_follows_a_log_and_sees_why_a_hook_fails(browser, node):
         await console.click("Delete backend")
         await console.click("Delete", ".end")
         await console.sees("No hooks yet")
+async def files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted(browser, node):
+    token, video, attack = admin_token(node), os.urandom(6 << 20), ATTACKS[1] + " #?%"
+    home = pathlib.Path(node.directory, "dropped")
+    (home / "holiday" / "day 1").mkdir(parents=True)
+    for name, content in {"video.mp4": video, attack: b"first", "holiday/day 1/größe.txt": b"sun"}.items():
+        (home / name).write_bytes(content)
+
+    def stored(name):
+        return harness.node.Node.ask(node, "GET", "/file/admin/" + urllib.parse.quote(name), None, token).body
+
+    async with as_admin(browser, node, "files", refusals=[409, 412]) as console:
+        async def drop(*names):
+            data = {"items": [], "files": [str(home / name) for name in names], "dragOperationsMask": 1}
+            for kind in ["dragEnter", "dragOver", "drop"]:
+                await console.call("Input.dispatchDragEvent", type=kind, x=700, y=300, data=data)
+
+        def upload_at(rate):
+            return console.call("Network.emulateNetworkConditions", offline=False, latency=0, downloadThroughput=-1, uploadThroughput=rate)
+
+        await console.sees("No files yet")
+        await console.shoot("files-empty")
+        await upload_at(200_000)
+        await drop(attack, "holiday", "video.mp4")
+        await console.sees("of 6 MB", ".uploads")
+        await console.until("document.querySelector('progress').value > 0.1 && document.querySelector('progress').value < 1")
+        await console.shoot("files-upload")
+        await upload_at(-1)
+        await console.sees("1 folder and 2 files of 6 MB.")
+        assert stored("video.mp4") == video and stored("holiday/day 1/größe.txt") == b"sun"
+
+        (home / attack).write_bytes(b"second")
+        await drop(attack)
+        await console.sees(f"{attack} is there already.")
+        assert stored(attack) == b"first"
+        await console.shoot("files")
+        await console.click("Replace it")
+        await console.sees("6 B", "table")
+        assert stored(attack) == b"second" and not await console.run("window.owned")
+
+        await console.call("Page.setDownloadBehavior", behavior="allow", downloadPath=str(home / "saved"))
+        await console.click("Download video.mp4")
+        await asyncio.to_thread(until, (home / "saved" / "video.mp4").exists, "the browser saved no file")
+        assert (home / "saved" / "video.mp4").read_bytes() == video
+
+        await console.click("Delete holiday")
+        await console.click("Delete", ".end")
+        await console.sees("That did not work.")
+        await console.click("holiday/")
+        await console.sees("day 1/", "table")
+        await console.fill("[name=folder]", "day 2")
+        await console.click("Make")
+        await console.sees("2 folders.")
+        await console.click("admin")
+        await console.click("Delete video.mp4")
+        await console.click("Delete", ".end")
+        await console.misses("video.mp4", "table")
+        await console.click("All files")
+        await console.sees("admin/", "table")
+
+
+async def the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp(browser, _):
+    def picture(width):
+        return f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="9"><circle cx="8" cy="4" r="4"/></svg>'.encode()
+
+    with contextlib.ExitStack() as ends:
+        node = Node(*ftp.OPTIONS)
+        ends.callback(node.remove)
+        node.token("door")
+        camera = ends.enter_context(ftp.connect(node, "door", "door's secret"))
+        page = await browser.open(f"{(ROOT / 'Examples/camera/index.html').as_uri()}#http://{node.address}")
+        await page.until("document.querySelector('#state').textContent === 'ready'")
+        await page.run("""{ const form = document.forms[0]
+            form.user.value = 'door'
+            form.secret.value = "door's secret"
+            form.requestSubmit() }""")
+        await page.until("document.querySelector('#state').textContent === 'live'")
+        async with as_admin(browser, node, "files/door") as console:
+            await console.sees("No files yet")
+            for name, width in ("now.svg", 16), ("now.svg", 17), ("gate #2.svg", 18):
+                ftp.store(camera, name, picture(width))
+                await page.until(f"document.querySelector('img')?.naturalWidth === {width}")
+                await console.sees(name, "table")
+            await page.shoot("camera")
+            camera.delete("now.svg")
+            await page.until("document.images.length === 1")
+            for number in range(200):
+                camera.mkd(f"day {number:03}")
+            await console.sees("200 folders on page 1.")
+            await console.click("Next")
+            await console.sees("gate #2.svg", "table")
+        await page.close()
 
 
 async def the_keyboard_finds_a_key_among_thousands(browser, node):
@@ -569,6 +661,8 @@ TESTS = [
     the_admin_sees_what_redis_cli_changes_and_edits_keys,
     the_admin_follows_a_log_and_sees_why_a_hook_fails,
     the_keyboard_finds_a_key_among_thousands,
+    files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted,
+    the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp,
     the_admin_closes_a_table_ends_a_connection_and_disables_a_user,
     markup_in_keys_values_names_and_addresses_stays_text,
     the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart,

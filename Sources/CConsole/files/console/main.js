@@ -10,6 +10,7 @@ import * as admin from './views/admin.js'
 import * as apiKeys from './views/api-keys.js'
 import * as cluster from './views/cluster.js'
 import * as hooks from './views/hooks.js'
+import * as files from './views/files.js'
 import * as keys from './views/keys.js'
 import * as live from './views/live.js'
 import * as overview from './views/overview.js'
@@ -29,6 +30,7 @@ me = { ...me, isAdmin: me.name === 'admin' }
 const views = [
   { name: 'overview', title: 'Overview', ...overview },
   { name: 'keys', title: 'Keys', ...keys, figure: () => number(pulse.metrics.key_count) },
+  { name: 'files', title: 'Files', ...files },
   { name: 'live', title: 'Live', ...live, isForAdmin: true, figure: () => number(pulse.metrics.streams.open) },
   { name: 'hooks', title: 'Hooks', ...hooks },
   { name: 'api-keys', title: 'API keys', ...apiKeys },

@@ -4,7 +4,8 @@ import { guarded, h, headline, rowHead, say, table } from '../parts.js'
 import { count, number } from '../words.js'
 
 const rowsMax = 100
-const protocols = { http: 'HTTP', http2: 'HTTP/2', sse: 'Server-Sent Events', websocket: 'WebSocket', resp: 'Redis' }
+const protocols = { http: 'HTTP', http2: 'HTTP/2', sse: 'Server-Sent Events', websocket: 'WebSocket', resp: 'Redis', ftp: 'FTP',
+  'ftp-data': 'FTP transfer' }
 
 export function show(place, { signal }) {
   let connections = []
