@@ -101,7 +101,7 @@ import Wire
         case .xread: .reads(["xread", "STREAMS", "stream", "0"])
         case .xinfo: .reads(["xinfo", "stream", "stream"])
         case .xpending: .reads(["xpending", "stream", "g"])
-        case .xadd: .changes(["xadd", "anystream", "*", "f", "1"])
+        case .xadd: .changes(["xadd", "anystream", "NOMKSTREAM", "*", "f", "1"])
         case .xtrim: .changes(["xtrim", "anystream", "MAXLEN", "9"])
         case .xdel: .changes(["xdel", "anystream", "9"])
         case .xsetid: .changes(["xsetid", "anystream", "1"])

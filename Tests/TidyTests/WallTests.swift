@@ -36,6 +36,8 @@ import Testing
         let running = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
             !$0.hasPrefix("Sources/Simulation/") && Tree.has(Tree.text($0), "keyspace.run(")
         }
-        #expect(running == ["Sources/Storage/Store+Changes.swift"])
+        // An import builds streams in a keyspace of its own, before there is a store.
+        let importing = "Sources/Storage/Dump/StreamImport.swift"
+        #expect(running == [importing, "Sources/Storage/Store+Changes.swift"])
     }
 }
