@@ -55,6 +55,7 @@ struct PathExample: CustomTestStringConvertible, Sendable {
         .init(path: "/key/key/a/b", kind: .key, table: "default", key: "key/a/b"),
         .init(path: "/t/subscribe/a/b", kind: .subscribe, table: "t", key: "a/b"),
         .init(path: "/t/subscribers/a/b", kind: .subscribers, table: "t", key: "a/b"),
+        .init(path: "/t/log/a/b", kind: .log, table: "t", key: "a/b"),
         .init(path: "/t/publish/a/b", kind: .publish, table: "t", key: "a/b"),
         .init(path: "/t/count", kind: .count, table: "t"),
         .init(path: "/t/count/x", kind: .none),
@@ -214,7 +215,7 @@ struct Led: Equatable {
             let led = Led(to: path)
             kinds.insert(led.kind.rawValue)
             switch led.kind {
-            case .key, .subscribers, .publish:
+            case .key, .subscribers, .publish, .append, .log:
                 #expect(!led.key.isEmpty && led.key.utf8.count <= 1024 && !led.table.isEmpty)
             case .keys, .store, .table: #expect(!led.table.isEmpty && led.key.isEmpty)
             case .subscribe: #expect(!led.table.isEmpty)
