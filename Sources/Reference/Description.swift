@@ -9,6 +9,7 @@ public struct PathDescription: Sendable {
         case updates = "Live updates"
         case hooks = "Webhooks and Web Push"
         case tables = "Tables"
+        case files = "Files"
         case service = "A space of your own"
         case accounts = "Accounts"
         case operations = "Operations"

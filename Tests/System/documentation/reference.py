@@ -11,6 +11,7 @@ from place import ADDRESS, ADMIN, Place
 ELSEWHERE = {
     "/admin/connections/{address}": "it needs the address of another client",
     "/apikeys/{id}": "it needs the id of a key",
+    "/cluster/file": "members say it to each other",
     "/cluster/join": "members say it to each other",
 }
 
