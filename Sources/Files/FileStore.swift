@@ -50,6 +50,7 @@ public final class FileStore: Sendable {
     /// A copy, so that a shard never waits for the ledger's lock.
     private let shown = Guarded(Metrics())
     private let isStarted = Atomic(false)
+    private let lacksThreads = Atomic(false)
 
     public init(directory: String, fileBytesMax: Int, quotaBytes: Int, syncs: Bool, log: Logger) {
         self.directory = FileDirectory(path: directory, syncs: syncs, log: log)
@@ -61,9 +62,11 @@ public final class FileStore: Sendable {
     /// An earlier run has stored files.
     public let hasDirectory: Bool
     public var hasStarted: Bool { isStarted.load(ordering: .relaxed) }
+    /// `start` has failed, so no call will be answered.
+    public var hasFailed: Bool { lacksThreads.load(ordering: .relaxed) }
     public var metrics: Metrics { shown.withLock { $0 } }
 
-    /// False: it had started already. Else the caller notes every record, and then calls `open`.
+    /// False: it had started already, or has failed. Else the caller notes every record, and then calls `open`.
     public func start(source: any FileSource, isInCluster: Bool, sync: @escaping JournalSync)
         -> Bool
     {
@@ -83,7 +86,9 @@ public final class FileStore: Sendable {
                 }
             }
         } catch {
-            invariant(false, "no threads for files: \(error)")
+            directory.log.error("files cannot be served", ("error", "\(error)"))
+            lacksThreads.store(true, ordering: .relaxed)
+            return false
         }
         return true
     }
@@ -129,7 +134,7 @@ public final class FileStore: Sendable {
     /// `reply` gets the number of files that no living node has.
     public func holdAll(then reply: @escaping @Sendable (Int) -> Void) -> HeldVersion {
         let held = HeldVersion(nil, in: self)
-        guard hasStarted else {
+        guard hasStarted, !hasFailed else {
             reply(0)
             return held
         }

@@ -191,10 +191,12 @@ public import Wire
     }
 
     func mayOverwrite(_ key: UnsafeRawBufferPointer) -> Bool {
+        let access = store.writing(context.table, context.asker)
+        guard unsafe access.reach(at: key) != .nothing else { return false }
         guard
             let record = unsafe store.keyspace.get(
                 Key(context.table, key, store.keyspace.hashing), at: store.wallMs)
-        else { return unsafe store.writing(context.table, context.asker).admits(key) }
-        return store.writing(context.table, context.asker).covers(record)
+        else { return true }
+        return access.covers(record)
     }
 }

@@ -40,10 +40,13 @@ extension Shard {
             reply(.failure(.signedOut))
         } else if isLoading {
             reply(.failure(.unavailable("The node is still loading")))
-        } else if let table = openFiles() {
+        } else if let table = openFiles(), !fileStore.hasFailed {
             return FileCall(table: table, asker: who.asker.adding(.writesFiles), reply: reply)
         } else {
-            reply(.failure(.noRoom("The node has too many tables")))
+            reply(
+                .failure(
+                    .unavailable(
+                        "The node cannot serve files: it has too many tables, or no threads")))
         }
         return nil
     }

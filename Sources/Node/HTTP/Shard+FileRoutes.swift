@@ -178,7 +178,7 @@ extension Shard {
         else {
             return replyError(line, shape, .forbidden, "Only members of the cluster may ask this")
         }
-        guard files.hasStarted else {
+        guard files.hasStarted, !files.hasFailed else {
             return replyError(line, shape, .notFound, "This node has no files")
         }
         guard memory.reserve(FileStore.pieceBytes) else {
