@@ -26,7 +26,7 @@ import Wire
         case .ping: break
         case .auth: words += " \(text(request.token))"
         case .get: words += " \(text(request.key))"
-        case .put, .delete:
+        case .put, .append, .delete:
             words += " \(text(request.key)) \(text(request.value)) ttl \(request.ttlMs)"
             if let condition = request.ifMatch { words += " match \(text(condition))" }
             if let condition = request.ifNoneMatch { words += " none \(text(condition))" }

@@ -21,8 +21,11 @@ extension Shard {
         _ topic: Topic, _ ask: Message.Ask, _ wish: Message.Ask.OfLog, _ page: inout EventPage
     ) -> EntriesAdded {
         let key = unsafe Key(topic.table, topic.bytes, hash: topic.hash)
-        let record = store.keyspace.get(key, at: turn.wallMs)
-        let isHidden = record.map { !store.reading(topic.table, ask.asker).covers($0) } ?? false
+        var record = store.keyspace.get(key, at: turn.wallMs)
+        let access = store.reading(topic.table, ask.asker)
+        let isHidden = record.map { !access.covers($0) } ?? false
+        // To a client that may see other users' records, a hidden one looks absent.
+        if isHidden, access.reach.contains(.others) { record = nil }
         let isLog = record?.kind == .log && !isHidden
         // The client may come from a node that is ahead of this one.
         let mayBeBehind = store.isInCluster && wish.hasAllWrites != true
