@@ -393,7 +393,7 @@ async def the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp(br
             form.secret.value = "door's secret"
             form.requestSubmit() }""")
         await page.until("document.querySelector('#state').textContent === 'live'")
-        async with as_admin(browser, node, "files/door") as console:
+        async with as_admin(browser, node, "files/door", refusals=[404]) as console:
             await console.sees("No files yet")
             for name, width in ("now.svg", 16), ("now.svg", 17), ("gate #2.svg", 18):
                 ftp.store(camera, name, picture(width))

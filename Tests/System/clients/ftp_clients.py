@@ -29,8 +29,8 @@ def tree(top):
 
 
 def run(work, *words):
-    return subprocess.run(words, cwd=work, env={**os.environ, "HOME": str(work), "LC_ALL": "C.UTF-8"}, check=True, timeout=LIMIT,
-                          stdout=subprocess.PIPE, text=True).stdout
+    environment = {**os.environ, "HOME": str(work), "LC_ALL": "C.UTF-8", "SSL_CERT_FILE": keys + "/ca.pem"}
+    return subprocess.run(words, cwd=work, env=environment, check=True, timeout=LIMIT, stdout=subprocess.PIPE, text=True).stdout
 
 
 def lftp(work, is_secure, commands):
@@ -41,7 +41,7 @@ def lftp(work, is_secure, commands):
 
 
 def rclone(work, is_secure, *words):
-    return run(work, "rclone", "--config=", "--retries=1", "--low-level-retries=1", f"--ca-cert={keys}/ca.pem", "--ftp-host=localhost",
+    return run(work, "rclone", "--config=", "--retries=1", "--low-level-retries=1", "--ftp-host=localhost",
                f"--ftp-port={port_of(node)}", "--ftp-user=alice", "--ftp-pass=" + run(work, "rclone", "obscure", SECRET).strip(),
                f"--ftp-explicit-tls={is_secure}", *words)
 

@@ -77,6 +77,8 @@ export function show(place, { me, signal, path }) {
     const cursor = cursors.at(-1)
     back.disabled = forward.disabled = true
     const page = await get(`${here}?limit=${pageEntries}${cursor && `&cursor=${encodeURIComponent(cursor)}`}`)
+      // A folder without a record of its own is gone with its last file, and comes with the first.
+      .catch((error) => error.status === 404 ? { entries: [] } : Promise.reject(error))
     if (cursor !== cursors.at(-1)) return
     entries = page.entries
     next = page.cursor
