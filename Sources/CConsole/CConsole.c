@@ -148,6 +148,24 @@ static const unsigned char private_push_md[] = {
 static const unsigned char your_own_tokens_md[] = {
 #embed "../../docs/guides/your-own-tokens.md"
 };
+static const unsigned char ai_answer_md[] = {
+#embed "../../docs/guides/ai-answer.md"
+};
+static const unsigned char coming_from_md[] = {
+#embed "../../docs/guides/coming-from.md"
+};
+static const unsigned char htmx_md[] = {
+#embed "../../docs/guides/htmx.md"
+};
+static const unsigned char notifications_md[] = {
+#embed "../../docs/guides/notifications.md"
+};
+static const unsigned char files_md[] = {
+#embed "../../docs/reference/files.md"
+};
+static const unsigned char logs_md[] = {
+#embed "../../docs/reference/logs.md"
+};
 static const unsigned char chat_md[] = {
 #embed "../../docs/guides/chat.md"
 };
@@ -326,6 +344,12 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/leaderboard.md", MARKDOWN, leaderboard_md),
     FILE("/assets/docs/private-push.md", MARKDOWN, private_push_md),
     FILE("/assets/docs/your-own-tokens.md", MARKDOWN, your_own_tokens_md),
+    FILE("/assets/docs/ai-answer.md", MARKDOWN, ai_answer_md),
+    FILE("/assets/docs/coming-from.md", MARKDOWN, coming_from_md),
+    FILE("/assets/docs/htmx.md", MARKDOWN, htmx_md),
+    FILE("/assets/docs/notifications.md", MARKDOWN, notifications_md),
+    FILE("/assets/docs/files.md", MARKDOWN, files_md),
+    FILE("/assets/docs/logs.md", MARKDOWN, logs_md),
     FILE("/assets/docs/chat.md", MARKDOWN, chat_md),
     FILE("/assets/docs/presence.md", MARKDOWN, presence_md),
     FILE("/assets/docs/replace-polling.md", MARKDOWN, replace_polling_md),

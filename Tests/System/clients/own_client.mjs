@@ -59,52 +59,6 @@ export async function run({ client, node, direct, control }) {
   const add = (name, value, query = '') => append(`${node}/${table}/append/${name}${query}`, value, { token })
 
   const tests = {
-    async 'follows a log from several places on one connection, and gets each entry once'() {
-      for (const value of [1, 2, 3]) await add('log/a', value)
-      const last = follower('log/a', -2)
-      await last.until('+3')
-      await add('log/a', 4)
-      await last.until('4')
-      const all = follower('log/a', 'start'), keys = listener(`/${table}/subscribe?prefix=log`)
-      await all.until('+4')
-      let next = 5
-      for (const trouble of ['kill', 'cut']) {
-        await ask(trouble)
-        await add('log/a', next)
-        await until(() => all.events.length === next && last.events.length === next - 1, 'the entry')
-        next++
-      }
-      equal(last.events, ['+2', '+3', '4', '5', '6'])
-      equal(all.events, ['+1', '+2', '+3', '+4', '5', '6'])
-      await post(`${node}/${table}/log/log/a`, undefined, { token, headers: { 'Stream-Closed': 'true' } })
-      await all.until('closed')
-      await remove(key('log/a'), { token })
-      await all.until('reset')
-      for (const one of [last, all, keys]) one.stop()
-    },
-
-    async 'says so when entries were dropped before they were read'() {
-      const { offset } = await add('short', 1)
-      for (const value of [2, 3, 4]) await add('short', value, '?keep=2')
-      const late = follower('short', offset), newest = follower('short', -1)
-      await late.until('+4')
-      await newest.until('+4')
-      equal([late.events, newest.events], [['reset', '+3', '+4'], ['+4']])
-      for (const one of [late, newest]) one.stop()
-    },
-
-    async 'holds a key until it is stopped, and passes on messages that are not stored'() {
-      const here = listener(`/${table}/subscribe/here`)
-      const stop = hold(key('here'), { token, linger: '2s', whileHidden: true })
-      await until(() => here.events.length, 'the held key')
-      await publish(`${node}/${table}/publish/here`, 'typing', { token })
-      await here.until('here="typing"')
-      stop()
-      await here.until('here Expired')
-      equal(here.events.length, 3)
-      here.stop()
-    },
-
     async 'writes, reads, changes and deletes a record'() {
       equal((await put(key('a%2Fb'), { n: 1 }, { token })).version, 1)
       equal((await patch(key('a%2Fb'), { m: 2 }, { token: await token() })).value, { n: 1, m: 2 })
@@ -225,6 +179,52 @@ export async function run({ client, node, direct, control }) {
       await open.until('o=2')
       equal(open.events, ['+o=1', 'o=2'])
       open.stop()
+    },
+
+    async 'follows a log from several places on one connection, and gets each entry once'() {
+      for (const value of [1, 2, 3]) await add('log/a', value)
+      const last = follower('log/a', -2)
+      await last.until('+3')
+      await add('log/a', 4)
+      await last.until('4')
+      const all = follower('log/a', 'start'), keys = listener(`/${table}/subscribe?prefix=log`)
+      await all.until('+4')
+      let next = 5
+      for (const trouble of ['kill', 'cut']) {
+        await ask(trouble)
+        await add('log/a', next)
+        await until(() => all.events.length === next && last.events.length === next - 1, 'the entry')
+        next++
+      }
+      equal(last.events, ['+2', '+3', '4', '5', '6'])
+      equal(all.events, ['+1', '+2', '+3', '+4', '5', '6'])
+      await post(`${node}/${table}/log/log/a`, undefined, { token, headers: { 'Stream-Closed': 'true' } })
+      await all.until('closed')
+      await remove(key('log/a'), { token })
+      await all.until('reset')
+      for (const one of [last, all, keys]) one.stop()
+    },
+
+    async 'says so when entries were dropped before they were read'() {
+      const { offset } = await add('short', 1)
+      for (const value of [2, 3, 4]) await add('short', value, '?keep=2')
+      const late = follower('short', offset), newest = follower('short', -1)
+      await late.until('+4')
+      await newest.until('+4')
+      equal([late.events, newest.events], [['reset', '+3', '+4'], ['+4']])
+      for (const one of [late, newest]) one.stop()
+    },
+
+    async 'holds a key until it is stopped, and passes on messages that are not stored'() {
+      const here = listener(`/${table}/subscribe/here`)
+      const stop = hold(key('here'), { token, linger: '2s', whileHidden: true })
+      await until(() => here.events.length, 'the held key')
+      await publish(`${node}/${table}/publish/here`, 'typing', { token })
+      await here.until('here="typing"')
+      stop()
+      await here.until('here Expired')
+      equal(here.events.length, 3)
+      here.stop()
     },
 
     async 'refuses an address it can not watch'() {
