@@ -147,7 +147,7 @@ extension Shard {
         guard let exchange = exchange(of: line), let upload = exchange.upload else { return 0 }
         var (data, used) = (0..<min(bytes.count, exchange.remaining), bytes.count)
         switch unsafe exchange.chunks?.decode(bytes.bytes, limits: uploadLimits) {
-        case nil: (exchange.remaining, used) = (exchange.remaining - data.count, data.count)
+        case nil: break
         case .needMore: break
         case .data(let start, let count): (data, used) = (start..<start + count, start + count)
         case .end(let consumed): (exchange.chunks, used) = (nil, consumed)
@@ -156,12 +156,15 @@ extension Shard {
             refuseRequest(line, violation.status, ErrorText(violation.sentence))
             return used
         }
-        exchange.received += used
         let taken = unsafe upload.write(UnsafeRawBufferPointer(rebasing: bytes[data]))
-        if taken < data.count {
+        if exchange.remaining > 0 {
+            (exchange.remaining, used) = (exchange.remaining - taken, taken)
+        } else if taken < data.count {
+            // The decoder cannot take bytes back.
             exchange.early = unsafe Array(bytes[data.dropFirst(taken)])[...]
-            line.phase = .streaming
         }
+        exchange.received += used
+        if taken < data.count { line.phase = .streaming }
         if exchange.hasWholeBody { resume(exchange) }
         return used
     }
