@@ -282,7 +282,7 @@ private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]]
         #expect(dueMs == 0)
         logs.write()
         let left = logs.read().entries
-        #expect(left.count == 66 && logs.log().count == 66 && left == all.suffix(66))
+        #expect(left.count == 68 && logs.log().count == 68 && left == all.suffix(68))
         #expect(logs.read(.after(all[20].offset)).state == .gone)
     }
 

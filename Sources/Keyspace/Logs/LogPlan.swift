@@ -3,10 +3,11 @@
 ///
 /// A plan is used again and again, and keeps its memory.
 @safe public struct LogPlan: ~Copyable {
-    /// The tail is sealed at this length. A page takes about 130 bytes beyond its entries.
-    static var pageBytes: Int { 16 << 10 }
+    /// The tail is sealed beyond this length. With its key and headers a page then has at most
+    /// 16 KiB, so that pages fill a segment of the arena without a long rest.
+    static var pageBytes: Int { 16 << 10 - 104 }
     /// A strong write sends the whole head, so its tail is kept short.
-    static var draftPageBytes: Int { 4 << 10 }
+    static var draftPageBytes: Int { 4 << 10 - 104 }
     /// What one write may trim, with 128 bytes added for each entry: about a millisecond of work.
     static var trimmedBytesMax: Int { 4 << 20 }
 
@@ -175,7 +176,7 @@ extension Keyspace {
         if !trim(&planned, write.trim, hole: hole?.offset, at: now), !adds, write.trim != nil {
             return LogReply(.missingPage, live)
         }
-        let isSealed = adds && planned.tailBytes - planned.cut >= pageBytes
+        let isSealed = adds && planned.tailBytes - planned.cut > pageBytes
         if planned.state.parts.id.rawValue == 0,
             isSealed || write.needsParts || planned.state.retention.ageMs > 0
         {
@@ -368,17 +369,21 @@ extension Keyspace {
         return true
     }
 
-    /// Moves entries from the tail into new pages, until less than a page is left.
+    /// Moves entries from the tail into new pages, until at most a page is left.
     private mutating func seal(_ planned: inout Planned, _ plan: inout LogPlan, at now: Int64) {
         let (stamp, storedBytes) = (nextStamp(at: now), unsafe planned.stored.count)
         let firstNew = planned.state.tailPage
         if planned.state.firstPage == firstNew {
             (planned.state.firstPageStamp, planned.state.firstPlace) = (stamp, 0)
         }
-        while planned.tailBytes - planned.cut >= pageBytes {
+        while planned.tailBytes - planned.cut > pageBytes {
             let (start, number) = (planned.cut, planned.state.tailPage)
-            var end = max(start, storedBytes)
-            while end - start < pageBytes { end += planned.entry(inTailAt: end).size }
+            var end = storedBytes - start <= pageBytes ? max(start, storedBytes) : start
+            repeat {
+                let size = planned.entry(inTailAt: end).size
+                if end > start, end + size - start > pageBytes { break }
+                end += size
+            } while end < planned.tailBytes
             let farNumber = number & (number - 1)
             var far = farNumber >= firstNew ? stamp : Stamp(rawValue: 0)
             if farNumber < firstNew, farNumber >= planned.state.firstPage, let log = planned.log {
@@ -389,13 +394,14 @@ extension Keyspace {
             unsafe room.storeBytes(
                 of: (planned.state.lastPageStamp, far), as: (Stamp, Stamp).self)
             unsafe room += LogPage.headBytes
-            if start < storedBytes {
-                unsafe room.fill(from: .init(rebasing: planned.stored[start...]))
-                unsafe room += storedBytes - start
+            let middle = min(max(start, storedBytes), end)
+            if start < middle {
+                unsafe room.fill(from: .init(rebasing: planned.stored[start..<middle]))
             }
-            unsafe room.fill(
-                from: .init(
-                    rebasing: planned.fresh[max(0, start - storedBytes)..<end - storedBytes]))
+            if middle < end {
+                unsafe (room + (middle - start)).fill(
+                    from: .init(rebasing: planned.fresh[middle - storedBytes..<end - storedBytes]))
+            }
             (planned.cut, planned.state.tailPage, planned.state.lastPageStamp) = (
                 end, number + 1, stamp
             )
