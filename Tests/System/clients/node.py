@@ -38,7 +38,7 @@ class Node(harness.node.Node):
     def ask(self, *request):
         """Status and JSON."""
         answer = super().ask(*request)
-        return answer.status, answer.json
+        return answer.status, answer.json if answer.body else None
 
     def token(self, user):
         status, answer = self.ask("POST", f"/auth/{user}", {"secret": f"{user}'s secret"})
