@@ -105,7 +105,7 @@ function topicsOf({ pathname, searchParams }) {
   return topics.length ? topics : [[isOfAny ? '' : `${table}/`, false]]
 }
 
-// --- A feed is one connection for all watchers of a node with the same token: browsers allow six to a host. ---
+// --- A feed is one connection for all watchers of a node with the same token. ---
 
 const feeds = new Set()
 const newId = () => `needletail ${Math.random()}`
@@ -137,7 +137,6 @@ const addressOf = (wishes) => wishes[0]?.own || '/subscribe?' + [...new Set(wish
   hold && wishes.filter(({ linger }) => linger).map(({ linger }) => `linger=${linger}`)[0],
 ]))].filter(Boolean).join('&')
 
-// Ten watches that begin together make one connection.
 function update(feed) {
   clearTimeout(feed.updating)
   feed.updating = setTimeout(async () => {
@@ -242,7 +241,9 @@ async function connect(feed) {
     if (Date.now() - lastByteAt > feed.silence * 1000) end(new Error('The node is silent'))
   }, 1000)
   try {
-    for (const wish of wishes.filter(({ from }) => isRelative(from))) {
+    // A log has one place on a stream, so followers that differ need offsets.
+    const differs = (wish) => wishes.some(({ log, from }) => log === wish.log && from !== wish.from)
+    for (const wish of wishes.filter((wish) => isRelative(wish.from) && differs(wish))) {
       const path = encodeURIComponent(wish.log).replace('%2F', '/key/')
       wish.from = (await get(`${feed.origin}/${path}?from=${wish.from}`, feed))?.offset ?? ''
     }
@@ -300,16 +301,19 @@ const show = (watcher, feed, event) => queueMicrotask(() => feed.watchers.has(wa
 function advance(wish, { event, table, key, offset = '' }, from) {
   if (wish.log !== `${table}/${key}`) return
   const isLost = event === 'reset' ? wish.from <= from || wish.from < offset : /Deleted|Expired|Evicted/.test(event)
-  if (!isLost && offset <= wish.from) return event === 'Appended' ? '' : event
+  if (!isLost && offset <= (isRelative(wish.from) ? '' : wish.from)) return event === 'Appended' ? '' : event
   wish.from = offset
   return isLost ? 'lost' : event
 }
 
 const news = {
-  live(watcher, _, places) {
-    const { wish } = watcher
-    if (isRelative(wish.from)) wish.from = places.get(wish.id) ?? wish.from
-    if (wish.isOn = places.has(wish.id)) say(watcher, 'live')
+  live(watcher, feed, places) {
+    const { wish } = watcher, place = places.get(wish.id)
+    if (isRelative(wish.from)) wish.from = place ?? wish.from
+    const isStale = isRelative(place) && place !== wish.from
+    wish.isOn = places.has(wish.id) && !isStale
+    if (isStale) update(feed)
+    if (wish.isOn) say(watcher, 'live')
   },
 
   // One topic that may not be read ends the stream of all. The others go on without it.

@@ -92,6 +92,7 @@ class Browser:
                 yield f"{said['entry']['text']} {said['entry'].get('url', '')}"
 
     def stop(self):
+        self.reader.cancel()
         self.process.kill()
         self.process.wait()
         shutil.rmtree(self.directory, ignore_errors=True)

@@ -188,7 +188,9 @@ async def example(browser):
             assert backend.stdout.readline().startswith(b"Open ")
             await browser.call("Browser.grantPermissions", origin=address, permissions=["notifications"])
             yield node, tab, pushes
-            assert not (errors := [error for page in pages for error in browser.errors(page)]), errors
+            # A second tab asks where an inbox begins, also if it is empty.
+            errors = [error for page in pages for error in browser.errors(page) if not re.search(r"404.*/inbox/key/", error)]
+            assert not errors, errors
         finally:
             backend.kill()
             for page in pages:

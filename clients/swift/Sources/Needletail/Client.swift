@@ -54,7 +54,6 @@ public struct Client: Sendable {
         _ table: String, _ key: String, _ value: some Encodable, keep: Int? = nil,
         keepFor: String? = nil
     ) async throws -> String {
-        struct Appended: Decodable { var offset: String }
         let path = path(table, "append", key, ["keep": keep.map(String.init), "keep_for": keepFor])
         let appended: Appended = try await answer(to: request("POST", path, value))
         return appended.offset
@@ -123,6 +122,10 @@ public struct Client: Sendable {
             return nil
         }
     }
+}
+
+private struct Appended: Decodable {
+    var offset: String
 }
 
 public struct Record<Value: Decodable>: Decodable {
