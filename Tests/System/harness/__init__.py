@@ -1,6 +1,6 @@
 """What the Python programs share. It uses the standard library only.
 
-`node` starts servers, `http1` and `resp` talk to them, and `ports` finds free ports.
+`node` starts servers, `http1` and `resp` talk to them, `receiver` takes their hooks, and `ports` finds free ports.
 """
 import os
 import time
