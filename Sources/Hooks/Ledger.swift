@@ -157,6 +157,8 @@ public struct Ledger {
         if hook.isPush { event.entries?.closes = false }
         let isNothing = hook.isPush && (event.kind != .updated || event.entries?.count == 0)
         if let debt = account.debts[note.subject] {
+            // A scan may find a change that was also noted as it happened.
+            if event == debt.event { return }
             if isNothing, event.kind != .updated, !debt.isSending {
                 return settle(debt, of: account)
             }

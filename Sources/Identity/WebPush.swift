@@ -60,7 +60,7 @@ public enum WebPush {
                 encoded(Array(#"{"typ":"JWT","alg":"ES256"}"#.utf8)) + dot + encoded(claims)
             guard let signature = P256.sign(signed, with: secret) else { return nil }
             let parts = [
-                Array("vapid t=".utf8), signed, dot, encoded(signature), Array(", k=".utf8),
+                Array("vapid t=".utf8), signed, dot, encoded(signature), Array(",k=".utf8),
                 publicText,
             ]
             return Array(parts.joined())

@@ -12,6 +12,7 @@ struct HookMetrics {
     var stopped = 0
     var deliveries: UInt64 = 0
     var failures: UInt64 = 0
+    var gaps: UInt64 = 0
 }
 
 /// What the shards, the `HookService` on shard 0 and the sender thread share.

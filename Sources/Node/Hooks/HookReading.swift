@@ -8,7 +8,8 @@ import Wire
 /// Reads what one attempt sends, on the shard of its key.
 struct HookReading {
     enum Result {
-        case message(Delivery, Ledger.Part)
+        /// `followsGap`: retention has dropped entries that were owed.
+        case message(Delivery, Ledger.Part, followsGap: Bool)
         /// Nothing is sent now.
         case outcome(Ledger.Outcome)
     }
@@ -27,7 +28,7 @@ struct HookReading {
     /// The entries up to here are not sent: they were seen, or are older than the hook.
     let floor: LogOffset
     /// A stream holds the key of `unless`, so what is due is dropped.
-    let isUnwanted: Bool
+    var isUnwanted = false
 
     func read(_ store: inout Store, _ key: Key?) -> Result {
         guard let key, let record = store.keyspace.get(key, at: store.wallMs) else {
@@ -126,7 +127,7 @@ struct HookReading {
         }
         return message(
             fitting(body, "Appended", offset: entry.offset), entry.offset.text, part,
-            expiresAtMs: record.expiresAt)
+            expiresAtMs: record.expiresAt, followsGap: !hook.isPush && after < log.start)
     }
 
     private func later(_ nowMs: Int64) -> Result {
@@ -134,13 +135,14 @@ struct HookReading {
     }
 
     private func message(
-        _ body: [UInt8], _ change: String, _ part: Ledger.Part, expiresAtMs: Int64 = 0
+        _ body: [UInt8], _ change: String, _ part: Ledger.Part, expiresAtMs: Int64 = 0,
+        followsGap: Bool = false
     ) -> Result {
         let isEntry = if case .entries = part { true } else { false }
         return .message(
             Delivery(
                 hook, body, about: subject, change: change, isEntry: isEntry,
-                expiresAtMs: expiresAtMs), part)
+                expiresAtMs: expiresAtMs), part, followsGap: followsGap)
     }
 
     /// The body, or the event without its value if the body is too long for a push.

@@ -34,6 +34,7 @@ final class HookService {
         var bytes = 0
         var url: [UInt8] = []
         var isPush = false
+        var followsGap = false
     }
 
     unowned let exchange: HookExchange
@@ -46,7 +47,7 @@ final class HookService {
     var flights: [UInt64: Flight] = [:]
     var lastFlight: UInt64 = 0
     /// The change that is being dealt out, and the hooks that have not got it yet.
-    var dealing: (note: HookNote, hooks: [Set<UInt64>.Iterator])?
+    var dealing: (note: HookNote, hooks: [(topic: UInt64, rest: Set<UInt64>.Iterator)])?
     /// No hook is owed a change from before this time.
     var sinceMs = Int64.max
     /// The marks as they are stored, and as they were when this node began to send.
@@ -117,11 +118,7 @@ final class HookService {
         switch name {
         case .hook(let id):
             let (number, hook) = (store.hookNumber(id), store.hook(id)?.hook)
-            let topics = (hook?.topics ?? []).map { topic in
-                unsafe topic.withParts(asTopic: true) {
-                    unsafe filter.topic($0, $1, isPrefix: topic.isPrefix)
-                }
-            }
+            let topics = (hook?.topics ?? []).map(self.number)
             let (added, removed) = index.set(Set(topics), of: number)
             for topic in added { filter.count(topic, by: 1) }
             for topic in removed { filter.count(topic, by: -1) }
@@ -141,6 +138,12 @@ final class HookService {
             guard let (log, offset) = seen(name, &store) else { return }
             ledger.see(log, upTo: offset, for: store.hookNumber(id), atMs: store.wallMs)
         case .marks, .pushKey: break
+        }
+    }
+
+    private func number(of topic: Subject) -> UInt64 {
+        unsafe topic.withParts(asTopic: true) {
+            unsafe filter?.topic($0, $1, isPrefix: topic.isPrefix) ?? 0
         }
     }
 
@@ -210,12 +213,12 @@ final class HookService {
     func deal(_ store: inout Store) -> Bool {
         if dealing == nil {
             guard let note = exchange.backlog.withLock({ $0.next() }) else { return false }
-            var hooks: [Set<UInt64>.Iterator] = []
+            var hooks: [(topic: UInt64, rest: Set<UInt64>.Iterator)] = []
             // A start takes out again what had expired before it.
             if note.expiry == nil || !firstMarks.covers(note.stamp, expiry: note.expiry) {
                 _ = unsafe note.subject.withParts { table, key in
                     unsafe filter?.hasTopic(table, key) {
-                        hooks.append(index.hooks(of: $0).makeIterator())
+                        hooks.append(($0, index.hooks(of: $0).makeIterator()))
                         return false
                     }
                 }
@@ -226,11 +229,16 @@ final class HookService {
             if let note = dealing.take()?.note { seen.cover(note.stamp, expiry: note.expiry) }
             return true
         }
-        guard let number = dealing?.hooks[last].next() else {
+        guard let topic = dealing?.hooks[last].topic, let number = dealing?.hooks[last].rest.next()
+        else {
             dealing?.hooks.removeLast()
             return true
         }
-        if let stored = store.hook(number: number), isOwed(note, by: stored.hook, &store) {
+        // Of a hook's topics that name the key, only the first counts.
+        if let stored = store.hook(number: number),
+            stored.hook.topics.first(where: { $0.covers(note.subject) }).map(self.number) == topic,
+            isOwed(note, by: stored.hook, &store)
+        {
             // Pushes leave half of the memory to the clients that are connected.
             let memory = store.replyMemory.client
             let hasRoom = ledger.pushBytes < memory.bytesMax / 2 && memory.hasRoom(1)
@@ -241,7 +249,6 @@ final class HookService {
     }
 
     private func isOwed(_ note: HookNote, by hook: Hook, _ store: inout Store) -> Bool {
-        guard hook.covers(note.subject) else { return false }
         if note.isFound || note.expiry != nil,
             (note.expiry ?? note.stamp).milliseconds < hook.sinceMs
         {
@@ -289,7 +296,7 @@ final class HookService {
     func send(_ number: UInt64, _ result: HookReading.Result, _ store: inout Store) {
         switch result {
         case .outcome(let outcome): finish(number, outcome, &store)
-        case .message(let delivery, let part):
+        case .message(let delivery, let part, let followsGap):
             guard var flight = flights[number] else { return }
             let key = delivery.hook.isPush ? store.value(.pushKey) : []
             guard let key, !delivery.hook.isPush || exchange.pushContact != nil else {
@@ -297,6 +304,7 @@ final class HookService {
             }
             (flight.part, flight.bytes) = (part, delivery.message.count)
             (flight.url, flight.isPush) = (delivery.hook.url, delivery.hook.isPush)
+            flight.followsGap = followsGap
             flights[number] = flight
             flyingBytes += flight.bytes
             countMemory(&store)
@@ -310,6 +318,7 @@ final class HookService {
         guard let flight = flights[answer.number] else { return }
         if (200..<300).contains(answer.status) {
             metrics.deliveries += 1
+            if flight.followsGap { metrics.gaps += 1 }
             return finish(answer.number, .delivered(flight.part), &store)
         }
         metrics.failures += 1

@@ -287,38 +287,49 @@ extension Shard {
         let isBusy = inSlice { shard in
             guard let (number, attempt, hook, asker, floor) = service.nextAttempt(&shard.store)
             else { return false }
-            let (subject, isHeld) = (
-                attempt.debt.subject, hook.unless.map { shard.isHeld($0, for: asker) }
-            )
-            let target = unsafe shard.store.with(subject) { store, table, key in
-                table.map { unsafe store.shard(of: key, in: $0) } ?? 0
+            let reading = HookReading(
+                number: number, hook: hook, asker: asker, subject: attempt.debt.subject,
+                event: attempt.event, isRestored: attempt.debt.isRestored, floor: floor)
+            let target = shard.shard(of: reading.subject)
+            guard let unless = hook.unless, shard.isHeld(unless) else {
+                readings[target, default: []].append(reading)
+                return true
             }
-            readings[target, default: []].append(
-                HookReading(
-                    number: number, hook: hook, asker: asker, subject: subject,
-                    event: attempt.event,
-                    isRestored: attempt.debt.isRestored, floor: floor, isUnwanted: isHeld == true))
+            // A key that the maker may not read counts as not held. Only its shard knows its owner.
+            shard.run(on: shard.shard(of: unless)) { shard in
+                var reading = reading
+                reading.isUnwanted = unsafe shard.store.with(unless) { store, table, key in
+                    let key = table.map { unsafe Key($0, key, store.keyspace.hashing) }
+                    let record = key.flatMap { store.keyspace.get($0, at: store.wallMs) }
+                    return record.map { store.shows($0, to: asker) } ?? false
+                }
+                shard.run(on: target) { [reading] in $0.read([reading]) }
+            }
             return true
         }
         for (target, batch) in readings { run(on: target) { $0.read(batch) } }
         return isBusy
     }
 
-    /// A key that the maker may no longer read counts as not held.
-    private mutating func isHeld(_ subject: Subject, for asker: Asker) -> Bool {
+    private mutating func shard(of subject: Subject) -> Int {
+        unsafe store.with(subject) { store, table, key in
+            table.map { unsafe store.shard(of: key, in: $0) } ?? 0
+        }
+    }
+
+    private mutating func isHeld(_ subject: Subject) -> Bool {
         unsafe subject.withParts { name, key in
-            guard let table = unsafe store.table(name, adding: false) else { return false }
-            return unsafe isHeld(table, key)
-                && (store.rules(of: table).read == .open || store.reading(table, asker).admits(key))
+            unsafe store.table(name, adding: false).map { unsafe isHeld($0, key) } ?? false
         }
     }
 
     private mutating func setHookAlarm(_ dueMs: Int64?) {
         guard let dueMs else { return }
         let alarmMs = turn.nowMs + UInt64(min(max(0, dueMs - turn.wallMs), 60_000))
-        if hooks.alarmMs.min(alarmMs, ordering: .sequentiallyConsistent).oldValue > alarmMs {
-            wakeHookSender()
-        }
+        // Not `Atomic.min`: see docs/internals/compiler-workarounds.md.
+        guard alarmMs < hooks.alarmMs.load(ordering: .sequentiallyConsistent) else { return }
+        hooks.alarmMs.store(alarmMs, ordering: .sequentiallyConsistent)
+        wakeHookSender()
     }
 
     private mutating func wakeHookSender() {

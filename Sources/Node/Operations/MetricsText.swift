@@ -97,6 +97,9 @@ struct MetricsText {
         )
         gauge(
             "needletail_files_partial", "Broken-off uploads that are kept.", UInt64(files.partials))
+        counter(
+            "needletail_hook_gaps", "Times that retention dropped entries which a webhook owed.",
+            hooks.gaps)
         if let cluster = snapshot.cluster { add(cluster) }
         if isOpenMetrics { text += "# EOF\n" }
     }
