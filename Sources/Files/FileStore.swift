@@ -26,8 +26,8 @@ public final class FileStore: Sendable {
         var ledger = Ledger()
         /// Tasks that wait until all records are known; nil from then on.
         var waiting: [TaskQueue.Task]? = []
-        /// The slots of running uploads, with their number.
-        var uploading: [Tag: Int] = [:]
+        /// The slots of running uploads, with their number, and how many have been stored meanwhile.
+        var uploading: [Tag: (running: Int, stored: Int)] = [:]
         /// The slots of uploads that are breaking off, with the tasks that need their length.
         var ending: [Tag: [TaskQueue.Task]] = [:]
         var fetches: [VersionID: Fetch] = [:]

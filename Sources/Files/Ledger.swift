@@ -87,6 +87,9 @@ struct Ledger {
 
     func bytes(in folder: Tag) -> Int { usage[folder, default: 0] }
 
+    /// The length of the file that a key names now.
+    func size(of key: Tag) -> Int { records[key]?.size ?? 0 }
+
     mutating func charge(_ bytes: Int, to folder: Tag) {
         let sum = self.bytes(in: folder) + bytes
         usage[folder] = sum == 0 ? nil : sum

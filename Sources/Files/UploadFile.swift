@@ -3,11 +3,26 @@ import Machine
 /// Who uploads to which path. A broken-off upload is found by this.
 public struct UploadSlot: Sendable {
     let folder: Tag
+    let key: Tag
     let tag: Tag
 
     public init(_ path: FilePath, by user: [UInt8]) {
         folder = Tag(hashing: path.home.bytes)
+        key = Tag(hashing: path.bytes)
         tag = Tag(hashing: user + [0] + path.bytes)
+    }
+}
+
+/// What an upload may add to its user's folder.
+private struct Allowance {
+    let slot: UploadSlot
+    /// nil: there is no quota.
+    let quotaBytes: Int?
+
+    /// The file that the upload replaces does not count. It may change during the upload.
+    func room(in ledger: Ledger) -> Int {
+        guard let quotaBytes else { return 1 << 62 }
+        return quotaBytes + ledger.size(of: slot.key) - ledger.bytes(in: slot.folder)
     }
 }
 
@@ -36,16 +51,20 @@ public struct UploadOptions: Sendable {
 public final class UploadFile: @unchecked Sendable {
     private let store: FileStore
     private var partial: Ledger.Partial
-    /// What the user's folder may hold, including the file that this upload replaces.
-    private let folderBytesMax: Int
+    private let allowance: Allowance
+    /// The slot's count of stored uploads when this one began.
+    private let storedBefore: Int
     private var checksum = Checksum()
     /// It began with bytes of the file's present version.
     public fileprivate(set) var extendsFile = false
 
     private var name: String { FileDirectory.name(partial) }
 
-    fileprivate init(_ partial: Ledger.Partial, folderBytesMax: Int, in store: FileStore) {
-        (self.partial, self.folderBytesMax, self.store) = (partial, folderBytesMax, store)
+    fileprivate init(
+        _ partial: Ledger.Partial, _ allowance: Allowance, storedBefore: Int, in store: FileStore
+    ) {
+        (self.partial, self.allowance, self.store) = (partial, allowance, store)
+        self.storedBefore = storedBefore
     }
 
     public func hash(_ bytes: UnsafeRawBufferPointer) { unsafe checksum.add(bytes) }
@@ -53,9 +72,7 @@ public final class UploadFile: @unchecked Sendable {
     public func write(_ bytes: UnsafeRawBufferPointer) throws(FileFailure) {
         guard partial.size + bytes.count <= store.fileBytesMax else { throw .tooLarge }
         let isCharged = store.locked { state in
-            guard state.ledger.bytes(in: partial.folder) + bytes.count <= folderBytesMax else {
-                return false
-            }
+            guard bytes.count <= allowance.room(in: state.ledger) else { return false }
             state.ledger.charge(bytes.count, to: partial.folder)
             return true
         }
@@ -93,17 +110,21 @@ public final class UploadFile: @unchecked Sendable {
         store.keeper.run { [self] in store.locked { $0.ending[partial.slot, default: []] += [] } }
     }
 
-    /// Call this once, when no piece is in flight.
-    public func end(keeping keeps: Bool) {
+    /// Call this once, when no piece is in flight. An upload that `isStored` makes the user's other
+    /// attempts at the path worthless: to go on with one of them would replace the newer file.
+    public func end(keeping keeps: Bool, isStored: Bool = false) {
         store.keeper.run { [self] in
             partial.endsAtMs = Clock.monotonicMs() + FileStore.partialMs
             let (dropped, waiting) = store.locked { state in
                 state.ledger.charge(-partial.size, to: partial.folder)
-                let others = state.uploading[partial.slot, default: 1] - 1
-                state.uploading[partial.slot] = others > 0 ? others : nil
-                let fits = state.ledger.bytes(in: partial.folder) + partial.charge <= folderBytesMax
-                let dropped =
-                    keeps && fits && partial.size > 0 ? state.ledger.keep(partial) : partial
+                let (running, stored) = state.uploading[partial.slot] ?? (1, storedBefore)
+                state.uploading[partial.slot] =
+                    running > 1 ? (running - 1, stored + (isStored ? 1 : 0)) : nil
+                let fits = partial.charge <= allowance.room(in: state.ledger)
+                let isKept = keeps && fits && partial.size > 0 && stored == storedBefore
+                var dropped: Ledger.Partial? = partial
+                if isKept { dropped = state.ledger.keep(partial) }
+                if isStored { dropped = state.ledger.takePartial(partial.slot) }
                 return (dropped, state.ending.removeValue(forKey: partial.slot) ?? [])
             }
             if let dropped { store.remove([dropped]) }
@@ -145,11 +166,11 @@ extension FileStore {
         _ slot: UploadSlot, _ options: UploadOptions, present: FileEntry?, hasQuota: Bool,
         then reply: @escaping Reply<UploadFile>
     ) {
-        let bytesMax = hasQuota ? quotaBytes + (present?.size ?? 0) : .max
+        let allowance = Allowance(slot: slot, quotaBytes: hasQuota ? quotaBytes : nil)
         whenSettled(slot) { [self] in
             let admitted = locked { state in
                 Result { () throws(FileFailure) in
-                    try admit(slot, options, present, bytesMax: bytesMax, &state)
+                    try admit(slot, options, present, allowance, &state)
                 }
             }
             guard case .success(let (file, kept)) = admitted else {
@@ -190,7 +211,7 @@ extension FileStore {
 
     /// Returns the upload, and how many bytes it begins with.
     private func admit(
-        _ slot: UploadSlot, _ options: UploadOptions, _ present: FileEntry?, bytesMax: Int,
+        _ slot: UploadSlot, _ options: UploadOptions, _ present: FileEntry?, _ allowance: Allowance,
         _ state: inout State
     ) throws(FileFailure) -> (UploadFile, Int) {
         let broken = state.ledger.partials[slot.tag]
@@ -203,8 +224,8 @@ extension FileStore {
         guard (0...available).contains(kept) else { throw .badOffset }
         if let size = options.size {
             guard size <= fileBytesMax else { throw .tooLarge }
-            let others = state.ledger.bytes(in: slot.folder) - (broken?.charge ?? 0)
-            guard size == 0 || size <= bytesMax - others else { throw .overQuota }
+            let room = allowance.room(in: state.ledger) + (broken?.charge ?? 0)
+            guard size == 0 || size <= room else { throw .overQuota }
             guard directory.hasRoom(size - (broken?.size ?? 0)) else { throw .diskFull }
         }
         _ = state.ledger.takePartial(slot.tag)
@@ -212,8 +233,9 @@ extension FileStore {
             folder: slot.folder, slot: slot.tag, id: broken?.id ?? .random(),
             size: broken == nil ? 0 : kept)
         state.ledger.charge(partial.size, to: slot.folder)
-        state.uploading[slot.tag, default: 0] += 1
-        let file = UploadFile(partial, folderBytesMax: bytesMax, in: self)
+        let (running, stored) = state.uploading[slot.tag] ?? (0, 0)
+        state.uploading[slot.tag] = (running + 1, stored)
+        let file = UploadFile(partial, allowance, storedBefore: stored, in: self)
         file.extendsFile = broken == nil && kept > 0
         return (file, kept)
     }

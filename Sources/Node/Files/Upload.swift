@@ -222,7 +222,9 @@ extension Shard {
             if case .failure(.unavailable) = result, shard.store.isStrong(call.table) {
                 held.linger()
             }
-            upload.file.end(keeping: false)
+            var isStored = false
+            if case .success = result { isStored = true }
+            upload.file.end(keeping: false, isStored: isStored)
             if case .success(let tag?) = result { (record.version, record.stamp) = tag }
             call.reply(result.map { _ in record })
         }
