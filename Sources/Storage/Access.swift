@@ -83,7 +83,8 @@ public import Keyspace
 
     private func isInFolder(_ key: UnsafeRawBufferPointer, isPrefix: Bool) -> Bool {
         let count = unsafe table.count
-        guard count > 0 else { return false }
+        // A longer name may have been cut, so several users may have it.
+        guard count > 0, count <= OwnerNumbers.nameBytesMax - 3 else { return false }
         guard key.count > count else { return unsafe isPrefix && table.starts(with: key) }
         return unsafe key[count] == UInt8(ascii: "/") && key.starts(with: table)
     }
