@@ -164,6 +164,8 @@ extension Shard {
             exchange.early = unsafe Array(bytes[data.dropFirst(taken)])[...]
         }
         exchange.received += used
+        // Setting bytes aside for the next turn would cost more than copying them now.
+        line.turnBytes &+= Int32(truncatingIfNeeded: taken - taken / 8)
         if taken < data.count { line.phase = .streaming }
         if exchange.hasWholeBody { resume(exchange) }
         return used
