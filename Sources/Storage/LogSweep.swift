@@ -15,6 +15,8 @@ public struct LogChore {
     public let head: RecordName
     /// The head must be trimmed. Otherwise only parts must be deleted.
     public let trims: Bool
+    /// No client has asked for it, and another node may have appended to the log or renewed it.
+    public let needsMajority: Bool
     let parts: LogParts
     /// This shard saw the head go.
     let hasEnded: Bool
@@ -103,7 +105,10 @@ extension Store {
         let isMine = !isInCluster || last.map { $0.stamp.origin == outbox.origin } ?? hasEnded
         guard isMine || logs.sweep.round % LogSweep.patienceRounds == 0 else { return nil }
         let name = unsafe RecordName(table: table, key: Array(key.bytes))
-        let chore = LogChore(head: name, trims: trims, parts: parts, hasEnded: hasEnded)
+        let mayHaveExpired = last.map { $0.expiry != nil } ?? true
+        let chore = LogChore(
+            head: name, trims: trims, needsMajority: trims || mayHaveExpired, parts: parts,
+            hasEnded: hasEnded)
         return last.flatMap { log($0, with: parts) } != nil || isOver(chore, last) ? chore : nil
     }
 

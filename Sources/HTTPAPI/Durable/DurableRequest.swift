@@ -218,7 +218,9 @@ public struct MediaType: Equatable, Sendable {
     /// A log without a content type, as XADD makes it, is read as JSON.
     public init(_ bytes: [UInt8]) {
         text = bytes.isEmpty ? "application/json" : String(decoding: bytes, as: UTF8.self)
-        bare = text.prefix { $0 != ";" && $0 != " " && $0 != "\t" }.lowercased()
+        // By bytes, as `Log.holdsJSON` does: a combining mark must not hide the semicolon.
+        let name = text.utf8.prefix { $0 != UInt8(ascii: ";") && $0 != 0x20 && $0 != 0x09 }
+        bare = String(decoding: name, as: UTF8.self).lowercased()
     }
 
     public var isJSON: Bool { bare == "application/json" }

@@ -22,10 +22,11 @@ extension Shard {
         if peers.chores.left.isEmpty { peers.chores.left = store.findLogChores() }
         guard !peers.chores.left.isEmpty else { return }
         guard store.isInCluster else { return runLogChores { _ in true } }
-        // One of two members may write alone. Its trim must not replace the other's appends.
+        // One of two members may write alone. Its trim must not replace the other's appends, and it
+        // must keep the pages of an expired log, which the other may have renewed.
         let nodes = clusterNodes
         if 2 * nodes.count(where: \.isAlive) <= nodes.count {
-            peers.chores.left.removeAll(where: \.trims)
+            peers.chores.left.removeAll(where: \.needsMajority)
         }
         guard let first = peers.chores.left.first else { return }
         let isStrong = store.isStrong(first.head.table)
