@@ -13,7 +13,7 @@ RUN deploy/build-image-root /image
 
 # The same Debian as the build stage, so that the shared libraries are the ones it was linked with.
 FROM debian:bookworm-slim
-# libcurl fetches the keys of --token-keys, and libpq connects to DATABASE_URL.
+# libcurl sends hooks and fetches the keys of --token-keys, and libpq connects to DATABASE_URL.
 RUN apt-get update && apt-get install -y --no-install-recommends \
         libssl3 libnghttp2-14 zlib1g libzstd1 libcurl4 libpq5 ca-certificates \
     && rm -rf /var/lib/apt/lists/*

@@ -164,6 +164,7 @@ let package = Package(
         tests("StorageTests", ["Storage", "TestBytes"]),
         tests("RedisCommandsTests", ["RedisCommands"]),
         tests("HTTPAPITests", ["HTTPAPI", "Reference", "TestBytes"]),
+        tests("HooksTests", ["Hooks", "Identity", "Keyspace"]),
         tests("AccountsTests", ["Accounts"]),
         tests("NodeTests", ["Node"]),
         tests("OptionsTests", ["Options"]),

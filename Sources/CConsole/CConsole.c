@@ -157,6 +157,15 @@ static const unsigned char coming_from_md[] = {
 static const unsigned char htmx_md[] = {
 #embed "../../docs/guides/htmx.md"
 };
+static const unsigned char webhooks_md[] = {
+#embed "../../docs/guides/webhooks.md"
+};
+static const unsigned char web_push_md[] = {
+#embed "../../docs/guides/web-push.md"
+};
+static const unsigned char hooks_md[] = {
+#embed "../../docs/reference/hooks.md"
+};
 static const unsigned char notifications_md[] = {
 #embed "../../docs/guides/notifications.md"
 };
@@ -348,6 +357,9 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/coming-from.md", MARKDOWN, coming_from_md),
     FILE("/assets/docs/htmx.md", MARKDOWN, htmx_md),
     FILE("/assets/docs/notifications.md", MARKDOWN, notifications_md),
+    FILE("/assets/docs/webhooks.md", MARKDOWN, webhooks_md),
+    FILE("/assets/docs/web-push.md", MARKDOWN, web_push_md),
+    FILE("/assets/docs/hooks.md", MARKDOWN, hooks_md),
     FILE("/assets/docs/files.md", MARKDOWN, files_md),
     FILE("/assets/docs/logs.md", MARKDOWN, logs_md),
     FILE("/assets/docs/chat.md", MARKDOWN, chat_md),
