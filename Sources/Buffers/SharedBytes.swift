@@ -17,6 +17,8 @@ public import Wire
     public let bytes: UnsafeRawBufferPointer
     public var count: Int { unsafe bytes.count }
     public let form: Form
+    /// The bytes that these were made from, if they must live as long. Set it before sharing these.
+    public var source: SharedBytes?
     private let clientMemory: ClientMemory
 
     /// Counts the bytes even if there is no room for them. Where a request can be refused, use `make`.

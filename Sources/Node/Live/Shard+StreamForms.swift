@@ -9,6 +9,10 @@ struct StreamForms {
     var forms = SplitMap<StreamForm>()
     /// The data of the last event, as JSON and raw. All of its subscribers share it.
     var last: [(shard: UInt16, seq: UInt64, data: SharedBytes)?] = [nil, nil]
+    /// The raw data of long events that streams still read, by the event that it keeps alive.
+    var longs: [ObjectIdentifier: RawData] = [:]
+
+    struct RawData { weak var bytes: SharedBytes? }
 }
 
 extension Shard {
@@ -20,21 +24,43 @@ extension Shard {
         }
     }
 
-    /// Sends an event's JSON in the stream's form. `frame` is set if many streams get the event.
+    /// Sends an event's JSON in the stream's form. Many streams may get the event: then it lies in
+    /// `frame` or in `long`.
     @inline(never)
     mutating func sendInForm(
         _ number: UInt32, _ event: UnsafeRawBufferPointer, withID: Bool, skipped: UInt32 = 0,
-        of frame: UnsafeMutablePointer<Frame>? = nil
+        of frame: UnsafeMutablePointer<Frame>? = nil, long: SharedBytes? = nil
     ) {
         guard let form = live.forms.forms[UInt64(number)] else { return }
         let name = unsafe form.nameLine(of: event)
-        let data = unsafe data(of: event, isRaw: form.isRaw, frame)
+        let data: SharedBytes
+        if let long {
+            data = form.isRaw ? unsafe rawData(of: event, in: long) : long
+        } else {
+            data = unsafe self.data(of: event, isRaw: form.isRaw, frame)
+        }
         // The name must stay with its data, so it follows `lagged` and the end of the last message.
         sendEvent(number, capacity: name.count + EventStream.laggedBytesMax) { _, writer in
             if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
             unsafe name.withUnsafeBytes { unsafe writer.write($0) }
         }
         sendData(number, data, withID: withID)
+    }
+
+    /// One copy serves all streams of this shard that read the same long event.
+    private mutating func rawData(of event: UnsafeRawBufferPointer, in long: SharedBytes)
+        -> SharedBytes
+    {
+        if let known = live.forms.longs[ObjectIdentifier(long)]?.bytes { return known }
+        let made = unsafe data(of: event, isRaw: true, nil)
+        made.source = long
+        // Only a full dictionary is swept, and it then gets room for as many again.
+        if live.forms.longs.count == live.forms.longs.capacity {
+            live.forms.longs = live.forms.longs.filter { $0.value.bytes != nil }
+            live.forms.longs.reserveCapacity(2 * live.forms.longs.count)
+        }
+        live.forms.longs[ObjectIdentifier(long)] = StreamForms.RawData(bytes: made)
+        return made
     }
 
     /// The data lines of an event, laid out as a `LongEvent`.

@@ -167,7 +167,7 @@ extension Shard {
             return sendData(number, event, withID: withID)
         }
         let text = unsafe UnsafeRawBufferPointer(rebasing: event.bytes[LongEvent.json(event.count)])
-        unsafe sendInForm(number, text, withID: withID)
+        unsafe sendInForm(number, text, withID: withID, long: event)
         withExtendedLifetime(event) {}
     }
 
