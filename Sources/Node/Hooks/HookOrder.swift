@@ -22,6 +22,8 @@ struct HookOrder {
     private static let recordsMax = 1_000_000
     /// A `seen` may reach the sender before the entry does, or while no node sends.
     private static let seenLifeMs: Int64 = 3_600_000
+    /// Without a bound, one user's `seen` records could use up `recordsMax`.
+    private static let seenOfPrincipalMax = 256
 
     var verb: Verb
     /// The hook's id; for a list, what all ids begin with.
@@ -62,6 +64,7 @@ struct HookOrder {
             guard offset > service.seen(name, &store)?.offset ?? .zero else {
                 return (.noContent, [])
             }
+            if store.record(name) == nil { makeRoomForSeen(&store) }
             let status =
                 isFull(&store)
                 ? .outOfMemory
@@ -113,6 +116,19 @@ struct HookOrder {
             text = text.dropLast() + ",\"secret\":\"\(Delivery.text(ofSecret: hook.secret))\"}"
         }
         return (old == nil ? .created : .ok, Array(text.utf8))
+    }
+
+    /// Deletes the asker's oldest `seen` if there are too many. The sender has long heard of it.
+    private func makeRoomForSeen(_ store: inout Store) {
+        guard !asker.mayAdminister else { return }
+        var after: [UInt8] = []
+        let own = HookRecord.seen(id: Array(id.prefix(Identifier.textCount + 1)), digest: []).key
+        let keys = store.hookKeys(own.dropLast(), after: &after, count: Self.seenOfPrincipalMax)
+        guard let keys, keys.count == Self.seenOfPrincipalMax else { return }
+        let dated = keys.compactMap { HookRecord($0) }.compactMap { name in
+            store.record(name).map { (name: name, stamp: $0.stamp) }
+        }
+        if let oldest = dated.min(by: { $0.stamp < $1.stamp }) { store.write(oldest.name, nil) }
     }
 
     private func isFull(_ store: inout Store) -> Bool {

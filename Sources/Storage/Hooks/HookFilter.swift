@@ -38,7 +38,10 @@ import Synchronization
     {
         let start = unsafe table.reduce(seed, Self.mix)
         let marker = Self.number(start, Self.wholeTable)
-        if !has(marker) { count(marker, by: 1) }
+        // Other topics may share these counters, and must not take them back to zero.
+        for probe in 0..<3 {
+            unsafe counters[Self.place(marker, probe)].store(.max, ordering: .releasing)
+        }
         return unsafe Self.number(
             key.reduce(start, Self.mix), isPrefix ? UInt64(key.count) : Self.wholeKey)
     }
