@@ -97,10 +97,9 @@ def webhooks(node, admin):
     return rate >= 2000
 
 
-def write_ns(node, admin, prefix):
+def write_ns(node, prefix):
     """The node's processor time for one pipelined SET."""
     redis = Redis(node)
-    redis("AUTH", admin)
     batch = b"".join(encoded("SET", f"{prefix}{n}/x", "value") for n in range(1000))
     rounds, busy = max(1, COUNT // 500), busy_s(node)
     for _ in range(rounds):
@@ -110,7 +109,7 @@ def write_ns(node, admin, prefix):
     return (busy_s(node) - busy) / rounds * 1e6
 
 
-def push_hooks(node, plain, admin):
+def push_hooks(node, plain):
     """Each hook has a user of its own, a token with a topic list, and an endpoint as long as Chrome's."""
     def user(number):
         return token(sub=f"user-{number}", read=[f"default/inbox/user-{number}/*"])
@@ -129,7 +128,7 @@ def push_hooks(node, plain, admin):
     print(f"{COUNT:,} push hooks take {taken:.1f} MB (bar: 100 MB for 100,000); their users and tokens took {known - empty:.1f} MB before")
     ask_all(plain, 200, lambda number: request("GET", "/hooks", token=user(number)))
     for prefix in ["session/", "inbox/guest-"]:
-        pairs = [(write_ns(node, admin, prefix), write_ns(plain, admin, prefix)) for _ in range(7)]
+        pairs = [(write_ns(node, prefix), write_ns(plain, prefix)) for _ in range(7)]
         beside, without = (statistics.median(times) for times in zip(*pairs))
         print(f"SET {prefix}… in the hooks' table: {beside:.0f} ns beside them, {without:.0f} ns on a node without hooks")
     return taken <= 100
@@ -140,5 +139,5 @@ with tempfile.TemporaryDirectory() as home:
     with start(home + "/webhooks") as sender:
         is_fast = webhooks(sender, operator)
     with start(home + "/push") as hooked, start(home + "/plain") as bare:
-        is_small = push_hooks(hooked, bare, operator)
+        is_small = push_hooks(hooked, bare)
 sys.exit(0 if is_fast and is_small else 3)
