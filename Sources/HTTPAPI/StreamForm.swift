@@ -56,16 +56,27 @@ public struct StreamForm: Equatable, Sendable {
     public static func rawData(of event: UnsafeRawBufferPointer) -> [UInt8] {
         let json = unsafe value(of: event)
         let text = unsafe decoded(json) ?? Array(json)
-        let prefix = Array("data: ".utf8)
-        var lines = prefix
-        var start = 0
-        while true {
-            let end = text[start...].firstIndex { $0 == 0x0A || $0 == 0x0D } ?? text.count
-            lines += text[start..<end]
-            lines.append(0x0A)
-            if end == text.count { return lines + [0x0A] }
-            lines += prefix
-            start = end + (text[end...].starts(with: [0x0D, 0x0A]) ? 2 : 1)
+        // A value may have millions of lines, so a line costs no more than its bytes.
+        let prefix: StaticString = "data: "
+        let prefixCount = prefix.utf8CodeUnitCount
+        let breaks = text.count { $0 == 0x0A || $0 == 0x0D }
+        return unsafe Array(
+            unsafeUninitializedCapacity: text.count + (breaks + 1) * prefixCount + 2
+        ) { place, count in
+            var writer = unsafe ByteWriter(
+                place.baseAddress.unsafelyUnwrapped, capacity: place.count)
+            writer.write(prefix)
+            var isAfterReturn = false
+            for byte in text {
+                if byte != 0x0A, byte != 0x0D {
+                    writer.write(byte: byte)
+                } else if byte == 0x0D || !isAfterReturn {
+                    writer.write("\ndata: ")
+                }
+                isAfterReturn = byte == 0x0D
+            }
+            writer.write("\n\n")
+            count = writer.count
         }
     }
 
