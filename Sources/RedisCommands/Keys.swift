@@ -260,8 +260,16 @@ extension Call {
         }
         let value = unsafe Value(
             record.kind, UnsafeRawBufferPointer(room), contentType: record.contentType)
-        let isWritten = unsafe write(command(.put, key, value: value, expiry: expiry), event: event)
-        return isWritten ? .done : .refused
+        return unsafe writeCopy(value, to: key, expiry, event) ? .done : .refused
+    }
+
+    /// Stores the whole value of another key. False: the error has been written.
+    func writeCopy(
+        _ value: Value, to key: UnsafeRawBufferPointer, _ expiry: Expiry, _ event: KeyEvent
+    ) -> Bool {
+        store.keyspace.setCopyingLog(value.kind == .log)
+        defer { store.keyspace.setCopyingLog(false) }
+        return unsafe write(command(.put, key, value: value, expiry: expiry), event: event)
     }
 
     /// COPY. False: a part of a large value is still to be copied.

@@ -55,15 +55,14 @@ extension Call {
             }
             let block = unsafe words[2]
             let (value, expiresAt) = unsafe RecordBlock.read(block)
-            let command = unsafe command(
-                .put, words[1], value: value, expiry: expiresAt == 0 ? .never : .at(expiresAt))
+            let expiry: Expiry = expiresAt == 0 ? .never : .at(expiresAt)
             let event: KeyEvent =
                 switch facts.command {
                 case .copy: .copyTo
                 case .move: .moveTo
                 default: .renameTo
                 }
-            if write(command, event: event) { out.integer(1) }
+            if unsafe writeCopy(value, to: words[1], expiry, event) { out.integer(1) }
         default: invariant(false, "a step that needs the shard was given to a call")
         }
     }

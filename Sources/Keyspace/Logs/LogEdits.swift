@@ -186,11 +186,17 @@ extension Keyspace {
         unsafe logNotes.pointee.before = (0, log?.end ?? .zero, log?.isClosed ?? false)
     }
 
+    /// Brackets a put of a whole log. `log(before:)` could not tell it from a change of expiry.
+    public mutating func setCopyingLog(_ isCopying: Bool) {
+        unsafe logNotes.pointee.isCopying = isCopying
+    }
+
     /// The end of a log before the last change, which has updated it, and whether it was closed.
     public mutating func log(before change: Change) -> (end: LogOffset, wasClosed: Bool) {
         let before = unsafe logNotes.pointee.before
         if before.position == change.position { return (before.end, before.wasClosed) }
         let log = Log(change.record)
-        return change.isCreation ? (.zero, false) : (log.end, log.isClosed)
+        let isCopy = unsafe logNotes.pointee.isCopying
+        return change.isCreation || isCopy ? (.zero, false) : (log.end, log.isClosed)
     }
 }

@@ -114,6 +114,8 @@ extension Log {
     var lender: UnsafeMutablePointer<Keyspace>? = nil
     /// The log as it was before the change at `position`.
     var before = (position: CommitPosition(0), end: LogOffset.zero, wasClosed: false)
+    /// A whole log is being put at a key, so all its entries are new there.
+    var isCopying = false
     /// The parts of logs whose heads have just gone. Those beyond `endedMax` are found by a scan.
     var ended: [LogParts] = []
     /// When to look for parts that must go, in milliseconds since 1970.
