@@ -49,10 +49,11 @@ struct FileDirectory: Sendable {
     }
 
     /// Whether that many bytes leave the reserve for journals and snapshots: a tenth of the disk,
-    /// from 32 MiB to 4 GiB.
+    /// from 32 MiB to 4 GiB, and a tenth of its inodes, up to 10,000.
     func hasRoom(_ bytes: Int) -> Bool {
         var disk = statvfs()
         guard unsafe statvfs(path, &disk) == 0, disk.f_blocks > 0 else { return true }
+        guard disk.f_favail >= min(disk.f_files / 10, 10_000) else { return false }
         let reserve = min(max(Int(clamping: disk.f_blocks * disk.f_frsize) / 10, 32 << 20), 4 << 30)
         return Int(clamping: disk.f_bavail * disk.f_frsize) - reserve >= bytes
     }
@@ -89,8 +90,9 @@ struct FileDirectory: Sendable {
         }
     }
 
-    /// Creates the file if it is missing.
+    /// Creates an upload's file if it is missing, and its folder if somebody has tidied that away.
     func resize(_ name: String, to size: Int) throws(FileFailure) {
+        if status(Self.uploads) == nil { _ = try list(Self.uploads) }
         let fd = try open(name, O_WRONLY | O_CREAT)
         defer { close(fd) }
         guard ftruncate(fd, size) == 0 else { throw failure("truncate", name) }

@@ -228,6 +228,7 @@ extension FileStore {
             guard size == 0 || size <= room else { throw .overQuota }
             guard directory.hasRoom(size - (broken?.size ?? 0)) else { throw .diskFull }
         }
+        guard broken != nil || directory.hasRoom(0) else { throw .diskFull }
         _ = state.ledger.takePartial(slot.tag)
         let partial = Ledger.Partial(
             folder: slot.folder, slot: slot.tag, id: broken?.id ?? .random(),

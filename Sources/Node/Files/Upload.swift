@@ -226,6 +226,10 @@ extension Shard {
             if case .success = result { isStored = true }
             upload.file.end(keeping: false, isStored: isStored)
             if case .success(let tag?) = result { (record.version, record.stamp) = tag }
+            // The checksums of ever shorter beginnings of a file would spell it out.
+            if upload.options.start != .at(0), !shard.admits(call, .read, record.key) {
+                record.entry.sha256 = ""
+            }
             call.reply(result.map { _ in record })
         }
     }
