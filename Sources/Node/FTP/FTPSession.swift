@@ -29,6 +29,8 @@ final class FTPSession {
     var folder = FilePath.root
     /// From REST, for the next transfer.
     var offset = 0
+    /// The length of a broken-off upload that SIZE has told, until the next transfer.
+    var toldPartial: (path: FilePath, size: Int)?
     /// From RNFR, for the next command.
     var renamed: FilePath?
     /// A login or a call to the files is in flight. Commands wait.

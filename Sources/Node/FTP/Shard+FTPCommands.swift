@@ -69,12 +69,14 @@ extension Shard {
             renameFile(renamed, to: path, as: who, then: answer(session, FTPReply(250, "Renamed")))
         case .size:
             // The length of an upload that broke off tells its client where to go on.
+            session.toldPartial = nil
             partialSize(
                 path, as: who,
                 then: session.asking { shard, result in
                     guard case .success(let size?) = result else {
                         return shard.describe(path, for: verb, session)
                     }
+                    session.toldPartial = (path, size)
                     shard.reply(session, 213, "\(size)")
                 })
         default: describe(path, for: verb, session)

@@ -17,6 +17,7 @@ extension Shard {
     mutating func beginTransfer(_ command: FTPCommand, _ session: FTPSession) {
         let (offset, who) = (session.offset, session.credential)
         session.offset = 0
+        let told = session.toldPartial.take()
         if transport.requiresTLS, !session.protectsData {
             return reply(session, 521, "This node requires TLS: send PROT P first")
         }
@@ -36,7 +37,15 @@ extension Shard {
                 then(&shard, result)
             }
         case .retr:
-            beginDownload(path, from: offset, as: who, then: opening(session, FTPTransfer.download))
+            let then = opening(session, FTPTransfer.download)
+            beginDownload(path, from: offset, as: who) { shard, result in
+                // curl stops at the length that SIZE has told, and reports success.
+                guard case .success(let download) = result, let told, told.path == path,
+                    told.size < download.entry.size
+                else { return then(&shard, result) }
+                let why = "SIZE told the length of your broken-off upload: finish it, or skip SIZE"
+                then(&shard, .failure(.unavailable(why)))
+            }
         default:
             let form: FTPListing = isLikeLs ? (command.verb == .list ? .long : .names) : .facts
             statFile(

@@ -164,7 +164,12 @@ extension Shard {
                 if target.isBelowFile { return call.fail(.notFolder) }
                 if target.isFolder { return call.fail(.exists) }
                 if let file = source.file {
-                    return shard.move(file, to: to, call) { call.reply($1) }
+                    // To go on with an older attempt at the new name would replace this file.
+                    let (files, slot) = (shard.fileStore, shard.uploadSlot(to, who))
+                    return shard.move(file, to: to, call) { _, result in
+                        if case .success = result { files.dropPartial(slot) { _ in } }
+                        call.reply(result)
+                    }
                 }
                 if target.file != nil { return call.fail(.exists) }
                 shard.moveFolder(from, to: to, after: [], who, call)
