@@ -49,11 +49,14 @@ def _open(method, url, token, headers, body=None, timeout=30):
 
 def _ask(method, url, token, headers, body=None):
     with _open(method, url, token, headers, body) as answer:
-        return json.loads(answer.read() or "null")
+        data = answer.read()
+        if answer.headers.get_content_type() != "application/json":
+            return data or None
+        return json.loads(data or "null")
 
 
 def get(url, token=None, headers=None):
-    """The record, or whatever else the path answers with; None where there is nothing."""
+    """The record, or whatever else the path answers with; None where there is nothing. What is not JSON comes as bytes."""
     try:
         return _ask("GET", url, token, headers)
     except Refused as error:

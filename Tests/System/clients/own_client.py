@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+from urllib.request import Request, urlopen
 
 from node import name_of, report
 
@@ -130,6 +131,11 @@ def run(node, trouble):
         assert [entry["value"] for entry in follow(log, first, on_reset=lambda: resets.append(1))] == [3, 4]
         assert resets == [1]
 
+    def gets_the_bytes_of_a_file():
+        url, fields = f"{node}/file/{table}/a.jpg", {"Authorization": "Bearer " + token(), "Content-Type": "image/jpeg"}
+        urlopen(Request(url, b"\xff\xd8", fields, method="PUT")).close()
+        assert get(url, token) == b"\xff\xd8"
+
     def is_installed_by_pip_from_its_folder():
         with tempfile.TemporaryDirectory() as place:
             shutil.copytree(pathlib.Path(needletail.__file__).parent, place + "/source")
@@ -138,7 +144,7 @@ def run(node, trouble):
             subprocess.run([sys.executable, "-c", "from needletail import follow"], cwd=place, check=True)
 
     for test in [
-            follows_a_log_through_a_kill_until_it_is_closed, is_installed_by_pip_from_its_folder,
+            follows_a_log_through_a_kill_until_it_is_closed, gets_the_bytes_of_a_file, is_installed_by_pip_from_its_folder,
             writes_reads_changes_and_deletes_a_record, reaches_the_present_state_after_drains_kills_and_cuts,
             stores_for_a_while_counts_and_deletes_by_prefix_and_watches_a_key_with_slashes,
             notices_a_network_that_is_gone_without_a_word,
