@@ -72,7 +72,10 @@ public final class FileStore: Sendable {
     {
         guard !isStarted.exchange(true, ordering: .relaxed) else { return false }
         keeper.run(isUrgent: true) { [self] in
-            locked { $0.source = source }
+            locked {
+                $0.source = source
+                if isInCluster { $0.ledger.graceMs = Ledger.graceInClusterMs }
+            }
             readDirectory(keepingMs: isInCluster ? Self.patienceMs : 0)
         }
         do throws(SystemError) {

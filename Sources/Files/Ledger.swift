@@ -25,9 +25,10 @@ struct Ledger {
         var charge: Int { max(size, 4096) }
     }
 
-    /// A rename in a cluster may arrive as the deletion first, and a download looks up the record
-    /// before it holds the version. So unused bytes stay this long.
-    static let graceMs: UInt64 = 2000
+    /// How long unused bytes stay, because a download looks up the record before it holds the version.
+    var graceMs: UInt64 = 2000
+    /// A node that catches up may get the deletion of a rename long before the new record.
+    static let graceInClusterMs: UInt64 = 60_000
 
     private var records: [Tag: (id: VersionID, folder: Tag, size: Int)] = [:]
     private(set) var versions: [VersionID: Version] = [:]
@@ -70,7 +71,7 @@ struct Ledger {
             missingBytes += version.size
         }
         let isNeeded = version.records + version.holds > 0
-        unused[id] = version.isHere && !isNeeded ? nowMs + Self.graceMs : nil
+        unused[id] = version.isHere && !isNeeded ? nowMs + graceMs : nil
         versions[id] = version.isHere || isNeeded ? version : nil
     }
 
