@@ -1,5 +1,7 @@
 import Glibc
+import Journal
 import Machine
+import Storage
 
 /// The directory that holds all files of a node. Only the node's user may open it. It is locked, so
 /// that two processes never write to the same files.
@@ -47,6 +49,15 @@ import Machine
         self.nodeID = nodeID
         self.fd = fd
         self.lockFD = lockFD
+    }
+
+    /// Whether it has the bytes of files, and no records. A node would remove all of these bytes.
+    var hasFilesWithoutRecords: Bool {
+        let disk = FileDisk(directory: fd)
+        guard let top = try? disk.list(""), !top.contains(FileNames.snapshot),
+            (try? disk.list(FileNames.logs))?.isEmpty == true
+        else { return false }
+        return (try? disk.list("files"))?.isEmpty == false
     }
 
     /// The absolute path, whatever `--dir` says.

@@ -66,6 +66,12 @@ public enum Node {
             return 1
         }
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
+        if directory.hasFilesWithoutRecords {
+            complain(
+                "\(directory.path) has files but no journal that names them: bring the journal back, "
+                    + "or move \(directory.path)/files away")
+            return 1
+        }
         let disk = FileDisk(directory: directory.fd)
         do throws(LoadFailure) {
             try RestoredOptions.apply(disk, in: directory.path, to: &configuration)
