@@ -1,3 +1,4 @@
+import Identity
 import Keyspace
 
 /// What one hook owes of one key.
@@ -101,6 +102,7 @@ final class HookAccount: Scheduled {
     let number: UInt64
     let id: [UInt8]
     let isPush: Bool
+    let maker: Identifier
     let createdMs: Int64
     var putMs: Int64 = 0
     var waitMs: Int64 = 0
@@ -119,7 +121,7 @@ final class HookAccount: Scheduled {
 
     init(_ number: UInt64, id: [UInt8], _ hook: Hook, lane: Lane) {
         (self.number, self.id, self.lane) = (number, id, lane)
-        (isPush, createdMs) = (hook.isPush, hook.createdMs)
+        (isPush, maker, createdMs) = (hook.isPush, hook.maker.user, hook.createdMs)
     }
 
     var isStopped: Bool { status.stoppedPutMs != 0 }

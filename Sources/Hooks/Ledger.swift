@@ -1,3 +1,4 @@
+import Identity
 public import Keyspace
 
 /// What the hooks owe, what is sent next, and when it is tried again.
@@ -17,6 +18,8 @@ public struct Ledger {
     static let ofHookMax = 8
     static let ofLaneMax = 128
     static let ofKindMax = 1024
+    /// Pushes under way for one user. They outlive their hooks, so the limit on hooks does not bound them.
+    static let ofMakerMax = 256
 
     /// One request. The host reads the key, and sends its state or the next entry of its log.
     public struct Attempt {
@@ -60,6 +63,7 @@ public struct Ledger {
     /// For webhooks, then for pushes: users cannot hold back the admin's hooks.
     private var schedules = [Schedule<Lane>(), Schedule<Lane>()]
     private var sendingCounts = [0, 0]
+    private var pushCounts: [Identifier: Int] = [:]
     private var unsaved: [Unsaved] = []
     private var debtCount: UInt64 = 0
 
@@ -210,12 +214,17 @@ public struct Ledger {
                 account.dueMs = nowMs
                 defer { schedule(account, nowMs) }
                 guard let debt = account.waiting.first, debt.dueMs <= nowMs else { continue }
+                if account.isPush, pushCounts[account.maker, default: 0] >= Self.ofMakerMax {
+                    account.waiting.set(debt, dueMs: nowMs + Self.pushEveryMs)
+                    continue
+                }
                 account.waiting.set(debt, dueMs: nil)
                 debt.isSending = true
                 account.sendingCount += 1
                 lane.sendingCount += 1
                 sendingCounts[kind] += 1
                 if account.isPush {
+                    pushCounts[account.maker, default: 0] += 1
                     account.restedMs = max(account.restedMs, nowMs) + Self.pushEveryMs
                 }
                 return Attempt(debt: debt, event: debt.event, account: account, lane: lane)
@@ -232,6 +241,9 @@ public struct Ledger {
         account.sendingCount -= 1
         attempt.lane.sendingCount -= 1
         sendingCounts[account.isPush ? 1 : 0] -= 1
+        if account.isPush, let count = pushCounts[account.maker] {
+            pushCounts[account.maker] = count > 1 ? count - 1 : nil
+        }
         schedule(attempt.lane)
         guard !account.isClosed else { return }
         var dueMs: Int64?

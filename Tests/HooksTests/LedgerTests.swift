@@ -155,6 +155,19 @@ private struct Host {
         #expect(host.due().map(\.hook) == [1])
     }
 
+    @Test func `a user with many silent endpoints holds back no other user`() {
+        var host = Host()
+        for hook: UInt64 in 1...2000 {
+            host.hooks[hook] = makeHook(isPush: true, url: "https://silent\(hook).example/")
+            host.change("k", hook: hook)
+        }
+        #expect(host.due().count == 256)
+        host.hooks[0] = makeHook(isPush: true)
+        host.hooks[0]?.maker.user = Identifier(high: 7, low: 7)
+        host.change("k")
+        #expect(host.due().map(\.hook) == [0])
+    }
+
     @Test func `a silent push service holds back no other`() {
         var host = Host()
         for hook: UInt64 in 1...2000 {
