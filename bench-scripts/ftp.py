@@ -39,13 +39,13 @@ RATIO_MIN, MEMORY_MB_MAX, P99_MS_MAX = 0.7, 32, 5
 
 
 def start_vsftpd(home):
-    os.makedirs(home + "/root/in")
+    os.makedirs(home + "/top/in")
     os.mkdir(home + "/empty")
     os.chmod(home, 0o755)
-    shutil.chown(home + "/root/in", "ftp")
+    shutil.chown(home + "/top/in", "ftp")
     port = free_port()
     settings = dict(
-        listen="YES", listen_address="127.0.0.1", listen_port=port, anon_root=home + "/root",
+        listen="YES", listen_address="127.0.0.1", listen_port=port, anon_root=home + "/top",
         secure_chroot_dir=home + "/empty", anonymous_enable="YES", write_enable="YES", anon_upload_enable="YES",
         anon_other_write_enable="YES", anon_umask="022", seccomp_sandbox="NO", isolate="NO", isolate_network="NO",
         ssl_enable="YES", allow_anon_ssl="YES", require_ssl_reuse="NO", ssl_ciphers="HIGH",

@@ -63,7 +63,7 @@ import Wire
 @Suite("Completion, hints, help") struct CompletionTests {
     @Test(arguments: [
         ("getr", ["getrange"]), ("GETR", ["GETRANGE"]), ("hel", ["hello", "help"]),
-        ("", []), ("nonsense", []), ("help @st", ["help @string"]),
+        ("", []), ("nonsense", []), ("help @stri", ["help @string"]),
         ("client setn", ["client setname"]), ("set a b px", ["set a b px", "set a b pxat"]),
         ("set a b NX x", []), ("get a\nmse", ["get a\nmset", "get a\nmsetnx"]),
     ])

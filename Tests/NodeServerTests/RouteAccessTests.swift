@@ -84,7 +84,9 @@ import Wire
                     }
                 for who in refused {
                     let caller = Caller(try node.server.connect(), who.token(node))
-                    let status = try caller.say(name, target, Self.sample(operation.body)).status
+                    let type = route == .log ? "Content-Type: application/json\r\n" : ""
+                    let body = Self.sample(operation.body)
+                    let status = try caller.say(name, target, body, type).status
                     #expect(status == (who == .nobody ? 401 : 403), "\(name) \(target), \(who)")
                     cells += 1
                 }

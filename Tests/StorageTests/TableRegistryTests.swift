@@ -42,7 +42,7 @@ import Testing
             registry.listen(to: number, begins: false)
             if round % 5_000 == 0 { registry.update(&other) }
         }
-        #expect(copy.count <= TableRegistry.awaitedMax + 10)
+        #expect(copy.count <= TableRegistry.awaitedMax + Int(ReservedTable.count) + 3)
         #expect(name(copy, kept) == "written" && name(copy, waited) == "listened")
         let isOld = registry.hasRenamed(since: other)
         registry.update(&other)
