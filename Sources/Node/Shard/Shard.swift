@@ -168,7 +168,7 @@ import Wire
             sendInvalidations()
             deliverChanges()
             let answers = transport.dirty.count
-            fanOut()
+            if hasToFanOut() { fanOut() }
             sendToSubscribersFirst(transport.dirty.count - answers)
             publishMailboxes()
             flushDirty()

@@ -272,10 +272,15 @@ extension Shard {
 
     /// Continues the transactions that found no free reply slot or ran out of time. If this turn
     /// has no time for some of them, they go first in the next turn.
+    @inline(__always)
     mutating func resumeTransactions() {
         unsafe resp.pointee.continues = false
         if hasLocks { continueUnlocked() }
-        guard unsafe !resp.pointee.stalled.isEmpty else { return }
+        if unsafe !resp.pointee.stalled.isEmpty { resumeStalledTransactions() }
+    }
+
+    @inline(never)
+    private mutating func resumeStalledTransactions() {
         let stalled = unsafe resp.pointee.stalled
         unsafe resp.pointee.stalled.removeAll()
         let startNs = Clock.monotonicNs()

@@ -141,8 +141,13 @@ extension Shard {
     }
 
     /// Notifies the clients of all shards of the keys that changed in this turn.
+    @inline(__always)
     mutating func sendInvalidations() {
-        guard unsafe !resp.pointee.invalidated.isEmpty else { return }
+        if unsafe !resp.pointee.invalidated.isEmpty { sendInvalidatedKeys() }
+    }
+
+    @inline(never)
+    private mutating func sendInvalidatedKeys() {
         let keys = unsafe resp.pointee.invalidated
         unsafe resp.pointee.invalidated = InvalidatedKeys()
         let box = InvalidatedBox(keys)
