@@ -49,15 +49,17 @@ import Testing
             docs password file hooks push-key needletail.js favicon.ico robots.txt
             """
         for name in reserved.split(separator: " ") {
+            // Below /file these paths name other users' folders.
+            let refusals = [400, 404, 405, 501] + (name == "file" ? [403] : [])
             for spelling in [String(name), escapedWholly(String(name))] {
                 for reply in [
                     try alice.put("/\(spelling)/key/k", "1"),
                     try alice.post("/\(spelling)/store", "{\"a\":1}"),
                     try admin.say("PUT", "/\(spelling)", "{\"read\":\"public\"}"),
                 ] {
-                    expect([400, 404, 405, 501], reply, "PUT into \(spelling)")
+                    expect(refusals, reply, "PUT into \(spelling)")
                 }
-                expect([400, 404, 405, 501], try alice.get("/\(spelling)/keys"), spelling)
+                expect(refusals, try alice.get("/\(spelling)/keys"), spelling)
             }
         }
     }
