@@ -58,7 +58,8 @@ extension Call {
         }
         let limits = RDBLimits(
             valueBytesMax: store.limits.valueBytesMax, keyBytesMax: Key.bytesMax,
-            streamBytesMax: context.asker.isOrdinaryUser ? 128 << 10 : 8 * store.limits.valueBytesMax)
+            streamBytesMax: context.asker.isOrdinaryUser
+                ? 128 << 10 : 8 * store.limits.valueBytesMax)
         let read: RDBValue
         do throws(RDBPayload.Refusal) {
             read = try unsafe RDBPayload.read(words[3], limits)

@@ -35,8 +35,14 @@ extension Shard {
             systemMs: turn.wallMs, expectedMs: Int64(turn.nowMs) + offsetMs)
     }
 
+    @inline(__always)
     mutating func tendCluster() {
         if !peers.requests.isEmpty { expireStrongRequests() }
+        if peers.exchange.hasParcels(for: number) || !peers.parcels.isEmpty { takeParcels() }
+    }
+
+    @inline(never)
+    private mutating func takeParcels() {
         if peers.exchange.hasParcels(for: number) {
             for parcel in peers.exchange.take(for: number) {
                 // On a full disk the other parcels wait behind a merge.

@@ -64,9 +64,19 @@ extension Shard {
             let used = unsafe serve(
                 line, UnsafePointer(start), count: line.input.count)
             line.input.start &+= UInt32(truncatingIfNeeded: used)
-            if line.input.count == 0 { releaseInput(line) }
+            if line.input.count == 0 { endInput(line) }
         }
         settle(line)
+    }
+
+    /// A fast upload by FTP fills its input again at once, and new memory would cost it a page
+    /// fault for every 4 KiB. So it keeps its memory while there is plenty.
+    private mutating func endInput(_ line: Line) {
+        guard case .ftp = line.session, line.input.block == Connection.noBlock,
+            clientMemory.hasRoom(8 * Int(line.input.capacity))
+        else { return releaseInput(line) }
+        line.input.start = 0
+        line.input.end = 0
     }
 
     /// Whether the connection's next request may be parsed now.
