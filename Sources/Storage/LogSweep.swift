@@ -31,8 +31,12 @@ public struct LogSweep {
     /// The next round begins if the journal has passed this position, or at this time.
     var position: CommitPosition = 0
     var dueMs: Int64 = 0
+    /// The pages that were written since they last hastened the sweep.
+    var pageCount = 0
 
     static var anchorsPerSlice: Int { 128 }
+    /// About 4 MiB.
+    static var hasteningPages: Int { 256 }
     public static var slicePauseMs: Int64 { 10 }
     public static var roundPauseMs: Int64 { 1000 }
     /// A chore is left to the node that wrote the log last, except in one of so many rounds.
@@ -45,6 +49,14 @@ extension Store {
     /// Makes sure that a sweep comes. Called when a log gets parts.
     public mutating func scheduleSweep() {
         keyspace.sweepDueMs = min(keyspace.sweepDueMs, wallMs + LogSweep.roundPauseMs)
+    }
+
+    /// Makes the sweep keep up with a writer that overwrites a log and fills it again.
+    mutating func hastenSweep(afterPages count: Int) {
+        logs.sweep.pageCount += count
+        guard logs.sweep.pageCount >= LogSweep.hasteningPages else { return }
+        logs.sweep.pageCount = 0
+        keyspace.sweepDueMs = min(keyspace.sweepDueMs, wallMs)
     }
 
     /// The chores of the next slice of the sweep. Schedules the slice after it.

@@ -137,6 +137,7 @@ extension Store {
             return LogReply(.refused(result.status), keyspace.get(key, at: wallMs))
         }
         (reply.record, reply.position) = (record, result.position)
+        if logs.plan.pageCount > 0, !isDrafting { hastenSweep(afterPages: logs.plan.pageCount) }
         if logs.plan.freesPages, !isDrafting, let parts = Log(record).parts {
             var budget = Self.freedPagesMax
             _ = dropParts(parts, before: Log(record).firstPage, budget: &budget)

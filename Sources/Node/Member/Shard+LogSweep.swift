@@ -6,6 +6,8 @@ import Storage
 /// The chores that a shard has begun.
 struct LogChores {
     var left: [LogChore] = []
+    /// When `left` was found, on the monotonic clock.
+    var foundMs: UInt64 = 0
     var isWaiting = false
 }
 
@@ -14,12 +16,17 @@ struct LogChores {
 extension Shard {
     private static var droppedPerTurnMax: Int { 256 }
     private static var sweepNsMax: UInt64 { 500_000 }
+    /// A DEL across shards still holds its lock when the sweep comes, so a chore waits for a lock.
+    /// After this time it gives way to the other logs, and the next round finds it again.
+    private static var lockPatienceMs: UInt64 { 250 }
 
     @inline(never)
     mutating func sweepLogs() {
         store.keyspace.sweepDueMs = turn.wallMs + LogSweep.roundPauseMs
         guard !peers.chores.isWaiting, !acceptsNoMoreRequests else { return }
-        if peers.chores.left.isEmpty { peers.chores.left = store.findLogChores() }
+        if peers.chores.left.isEmpty {
+            (peers.chores.left, peers.chores.foundMs) = (store.findLogChores(), turn.nowMs)
+        }
         guard !peers.chores.left.isEmpty else { return }
         guard store.isInCluster else { return runLogChores { _ in true } }
         // One of two members may write alone. Its trim must not replace the other's appends, and it
@@ -52,14 +59,18 @@ extension Shard {
         let endNs = Clock.monotonicNs() + Self.sweepNsMax
         var budget = Self.droppedPerTurnMax
         let chores = peers.chores.left
+        let waitsForLocks = turn.nowMs < peers.chores.foundMs + Self.lockPatienceMs
+        var lockedCount = 0
         peers.chores.left = chores.filter { chore in
             let isStrong = store.isStrong(chore.head.table)
             guard mayRun(isStrong), budget > 0, Clock.monotonicNs() < endNs else { return true }
             let hash = unsafe chore.head.key.withUnsafeBytes {
                 unsafe store.keyspace.hashing.hash(chore.head.table, $0)
             }
-            // The next round finds a locked log again.
-            if hasLocks, mustWait(hash) { return false }
+            if hasLocks, mustWait(hash) {
+                if waitsForLocks { lockedCount += 1 }
+                return waitsForLocks
+            }
             var isDone = true
             if chore.trims, isStrong {
                 let request = StrongRequest(
@@ -74,7 +85,9 @@ extension Shard {
             }
             return !(store.dropParts(for: chore, budget: &budget) && isDone)
         }
-        if !peers.chores.left.isEmpty || store.keyspace.hasEndedLogs {
+        if lockedCount > 0, lockedCount == peers.chores.left.count {
+            store.keyspace.sweepDueMs = turn.wallMs + 1
+        } else if !peers.chores.left.isEmpty || store.keyspace.hasEndedLogs {
             store.keyspace.sweepDueMs = turn.wallMs
         } else if store.isSweeping {
             store.keyspace.sweepDueMs = turn.wallMs + LogSweep.slicePauseMs
