@@ -16,7 +16,7 @@ import Synchronization
     private let seed: UInt64
     /// A counter that has reached its maximum stays there.
     private let counters: UnsafeMutablePointer<Atomic<UInt8>>
-    /// How many topics have a prefix of each length.
+    /// How many topics have a prefix of each length, and how many are whole keys.
     private let lengths: UnsafeMutablePointer<Atomic<Int>>
 
     public init(seed: UInt64) {
@@ -72,6 +72,10 @@ import Synchronization
                 return true
             }
             if length < key.count { hash = unsafe Self.mix(hash, key[length]) }
+        }
+        // A look at a counter usually misses the cache.
+        guard unsafe lengths[Int(Self.wholeKey)].load(ordering: .acquiring) > 0 else {
+            return false
         }
         let topic = Self.number(hash, Self.wholeKey)
         return has(topic) && visit(topic)
