@@ -22,10 +22,10 @@ extension Reply {
 extension Sample {
     /// Our own clients use `append` and `subscribe`, so these samples send plain requests.
     fileprivate static func ofLog(_ method: String, _ body: String?) -> Sample {
-        let url = Operation.node + "/chat/log/answer"
+        let url = Operation.node + "/talk/log/answer"
         let (data, text) = (body.map { " --json '\($0)'" } ?? "", body.map { "'\($0)'" })
         return Sample(
-            "/chat/log/answer", answer: "",
+            "/talk/log/answer", answer: "",
             curl:
                 #"curl -X \#(method)\#(data) -H "Authorization: Bearer $TOKEN" -w '{"status":%{http_code}}\n' \#(url)"#,
             javascript: """
@@ -122,12 +122,12 @@ extension Paths {
                     .error(410, "The log does not have the offset, or is deleted."),
                 ],
                 sample: Sample(
-                    "/chat/log/answer?offset=-1", answer: #"["Hello"]"#,
+                    "/talk/log/answer?offset=-1", answer: #"["Hello"]"#,
                     javascript:
-                        "await (await fetch('\(Operation.node)/chat/log/answer?offset=-1')).json()",
+                        "await (await fetch('\(Operation.node)/talk/log/answer?offset=-1')).json()",
                     python: """
                         import urllib.request
-                        print(urllib.request.urlopen("\(Operation.node)/chat/log/answer?offset=-1").read().decode())
+                        print(urllib.request.urlopen("\(Operation.node)/talk/log/answer?offset=-1").read().decode())
                         """)),
             Operation(
                 method: "DELETE", name: "deleteLog", title: "Delete a log",

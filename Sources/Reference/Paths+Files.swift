@@ -20,7 +20,7 @@ extension Paths {
             curl: #"curl \#(curl)-H "Authorization: Bearer $TOKEN" \#(url)"#,
             javascript: """
                 await (await fetch('\(url)', {
-                  method: '\(method)', \(body.map { "body: '\($0)', " } ?? "")headers: { Authorization: `Bearer ${token}` }
+                  method: '\(method)', \(body.map { "body: new Blob(['\($0)']), " } ?? "")headers: { Authorization: `Bearer ${token}` }
                 })).\(isJSON ? "json" : "text")()
                 """,
             python: """

@@ -19,9 +19,25 @@ extension Paths {
             schema: #"{"type":"string","maxLength":100}"#),
     ]
     private static let noHook = Reply.error(404, "There is no such hook.")
-    private static let noHookAnswer = #"{"error":"There is no hook of this name"}"#
     private static let pushIsOff = Reply.error(501, "Web Push needs `--push-contact`.")
     private static let hookBody = #"{"topics":["orders/*"],"url":"http://127.0.0.1:8000/orders"}"#
+    private static let hookFields =
+        #""name":"orders","owner":"admin","kind":"webhook","topics":["orders/*"],"url":"http://127.0.0.1:8000/orders","wait":"0s","unless":null,"owed":0,"last_error":null,"last_error_at":null,"stopped":false,"expires_at":null"#
+
+    /// Only the admin has webhooks, so these samples use the admin's token.
+    private static func webhookSample(_ method: String, body: String? = nil, answer: String)
+        -> Sample
+    {
+        let url = Operation.node + "/hooks/orders"
+        let (call, payload) = ("needletail.\(method.lowercased())", body.map { "\($0), " } ?? "")
+        let verb = method == "GET" || method == "POST" ? "" : "-X \(method) "
+        let json = body.map { "--json '\($0)' " } ?? ""
+        return Sample(
+            "/hooks/orders", body: body, answer: answer,
+            curl: "curl \(verb)\(json)-H \"Authorization: Bearer $ADMIN\" \(url)",
+            javascript: "await \(call)('\(url)', \(payload){ token: admin })",
+            python: "\(call)(\"\(url)\", \(payload)admin)")
+    }
 
     static let hook = PathDescription(
         path: "/hooks/{name}", group: .hooks,
@@ -52,17 +68,8 @@ extension Paths {
                     ),
                     .notJSON, .error(429, "You have 32 hooks."), pushIsOff, .full,
                 ],
-                sample: Sample(
-                    "/hooks/orders", body: hookBody,
-                    answer:
-                        #"{"name":"orders","owner":"admin","kind":"webhook","topics":["orders/*"],"url":"http://127.0.0.1:8000/orders","wait":"0s","unless":null,"owed":0,"last_error":null,"last_error_at":null,"stopped":false,"expires_at":null,"secret":"whsec_…"}"#,
-                    curl:
-                        "curl -X PUT --json '\(hookBody)' -H \"Authorization: Bearer $ADMIN\" \(Operation.node)/hooks/orders",
-                    javascript:
-                        "await fetch('\(Operation.node)/hooks/orders', {\n  method: 'PUT',\n  headers: { Authorization: `Bearer ${admin}`, 'Content-Type': 'application/json' },\n  body: JSON.stringify(\(hookBody)),\n})",
-                    python:
-                        "import urllib.request\nurllib.request.urlopen(urllib.request.Request(\n    \"\(Operation.node)/hooks/orders\", b'\(hookBody)',\n    {\"Authorization\": f\"Bearer {admin}\", \"Content-Type\": \"application/json\"}, method=\"PUT\"))"
-                )),
+                sample: webhookSample(
+                    "PUT", body: hookBody, answer: #"{\#(hookFields),"secret":"whsec_…"}"#)),
             Operation(
                 method: "GET", name: "getHook", title: "Read a hook",
                 text: "`owed` counts the changes that wait. `last_error` is null after a success.",
@@ -71,7 +78,7 @@ extension Paths {
                     Reply(status: 200, text: "The hook.", schema: hookSchema), .badRequest,
                     .noToken, noHook,
                 ],
-                sample: Sample("/hooks/phone", answer: noHookAnswer)),
+                sample: webhookSample("GET", answer: "{\(hookFields)}")),
             Operation(
                 method: "POST", name: "markSeen", title: "Say that entries of a log were seen",
                 text: "The hook no longer sends the log's entries up to this offset.",
@@ -85,17 +92,17 @@ extension Paths {
                     Reply(status: 204, text: "It is noted."), .badRequest, .noToken, noHook,
                     .notJSON, .full,
                 ],
-                sample: Sample(
-                    "/hooks/phone",
-                    body: #"{"seen":"inbox/ada","offset":"0001798320647123_0000256000000000"}"#,
-                    answer: noHookAnswer)),
+                sample: webhookSample(
+                    "POST",
+                    body: #"{"seen":"orders/new","offset":"0001798320647123_0000256000000000"}"#,
+                    answer: "")),
             Operation(
                 method: "DELETE", name: "deleteHook", title: "Delete a hook",
                 text: "What it owes is dropped.", access: .signedIn, parameters: [hookName],
                 replies: [
                     Reply(status: 204, text: "It is deleted."), .badRequest, .noToken, noHook,
                 ],
-                sample: Sample("/hooks/phone", answer: noHookAnswer)),
+                sample: webhookSample("DELETE", answer: "")),
         ])
 
     static let hooks = PathDescription(
@@ -119,7 +126,7 @@ extension Paths {
                 sample: Sample(
                     "/admin/hooks",
                     answer:
-                        #"{"hooks":[{"id":"00000000000000000000000001.orders","name":"orders","owner":"admin","kind":"webhook","topics":["orders/*"],"url":"http://127.0.0.1:8000/orders","wait":"0s","unless":null,"owed":0,"last_error":null,"last_error_at":null,"stopped":false,"expires_at":null}],"next":null}"#
+                        #"{"hooks":[{"id":"00000000000000000000000001.orders",\#(hookFields)}],"next":null}"#
                 ))
         ])
 
@@ -138,7 +145,7 @@ extension Paths {
                     Reply(status: 204, text: "It is deleted."), .badRequest, .noToken, .notAdmin,
                     noHook,
                 ],
-                sample: Sample("/admin/hooks/2s9p8x.phone", answer: noHookAnswer))
+                sample: Sample("/admin/hooks/2s9p8x.phone", answer: ""))
         ])
 
     static let pushKey = PathDescription(
@@ -155,8 +162,6 @@ extension Paths {
                             #"{"type":"object","required":["key"],"properties":{"key":{"type":"string"}}}"#
                     ), .badRequest, pushIsOff,
                 ],
-                sample: Sample(
-                    "/push-key",
-                    answer: #"{"error":"Web Push is off: start the node with --push-contact"}"#))
+                sample: Sample("/push-key", answer: #"{"key":"BP4z9KsN…"}"#))
         ])
 }

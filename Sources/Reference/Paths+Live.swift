@@ -150,7 +150,7 @@ extension Paths {
                     ), .badRequest, .noToken, .tooLong, .notJSON, .full,
                 ],
                 sample: Sample(
-                    "/flights/publish/LH454", body: #""last call""#,
+                    "/flights/publish/LH454", body: #"{"value":"last call"}"#,
                     answer: #"{"message":"Published"}"#))
         ])
 

@@ -49,6 +49,6 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/inbox/append/alice?keep=1000", body: #"{"value":"Your flight is boarding"}"#,
-                    answer: #"{"offset":"0001798320647123_0000256000000000"}"#))
+                    answer: #"{"offset":"0001798320647123_…"}"#))
         ])
 }

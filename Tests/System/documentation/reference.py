@@ -10,6 +10,7 @@ from place import ADDRESS, ADMIN, Place
 #: What can't be asked by itself.
 ELSEWHERE = {
     "/admin/connections/{address}": "it needs the address of another client",
+    "/admin/hooks/{id}": "it needs the id of a hook",
     "/apikeys/{id}": "it needs the id of a key",
     "/cluster/file": "members say it to each other",
     "/cluster/join": "members say it to each other",
@@ -49,7 +50,7 @@ def until_first_event(place, script):
     return text
 
 
-def answer_to(place, language, source, is_stream, is_text):
+def answer_to(place, language, source, is_stream, is_text, is_empty):
     if language == "Shell" and is_stream:
         text = until_first_event(place, SETUP[language] + source)
     elif language == "Shell":
@@ -65,6 +66,8 @@ def answer_to(place, language, source, is_stream, is_text):
         source = re.sub(r"(?ms)^needletail\..*", lambda call: f"print(json.dumps({call[0]}))", source)
         text = place.play("python", SETUP[language] + source.replace(
             "print(change)", "print(json.dumps(change))"), LIMIT_S)[1]
+    if is_empty and text.strip() in ("", "undefined", "null"):
+        return None
     if is_text:
         return text.strip().strip('"')
     lines = [line.removeprefix("data: ") for line in text.splitlines()]
@@ -108,7 +111,7 @@ def run(top, name, verbose):
     with open(os.path.join(top, name)) as file:
         paths = json.load(file)["paths"]
     for language in SETUP:
-        place = Place(top, ADMIN)
+        place = Place(top, {**ADMIN, "NEEDLETAIL_PUSH_CONTACT": "mailto:ops@example.org"})
         try:
             # The admin's samples are about him.
             subprocess.run(["curl", "-s", "--json", '{"secret":"open sesame"}', f"{ADDRESS}/auth/bob"],
@@ -131,7 +134,7 @@ def run(top, name, verbose):
                 if isinstance(wanted, str) and not is_text:
                     wanted = json.loads(wanted.removeprefix("data: "))
                 try:
-                    found = answer_to(place, language, sample[0]["source"], kind == "text/event-stream", is_text)
+                    found = answer_to(place, language, sample[0]["source"], kind == "text/event-stream", is_text, not kind)
                     wrong = list(differences(found, wanted)) if wanted is not None else []
                     yield not wrong, f"{said}: {'; '.join(wrong)}" if wrong else said
                 except Exception as error:
