@@ -63,6 +63,8 @@ public import Synchronization
         case findRecords(TableNumber, number: UInt64, asker: Int)
         /// A member has joined, left, died or returned.
         case topology
+        /// The map has changed, or who is alive under it.
+        case placement(Share?)
         /// The node is a single node again. Nothing waits for the cluster any longer.
         case alone
     }
@@ -278,6 +280,8 @@ public struct ClusterView: Sendable {
     }
 
     public var nodes: [Node] = []
+    /// nil: every node holds every record.
+    public var share: Share?
     /// This node has caught up with the other members.
     public var isCaughtUp = false
     /// The reason why the node has not caught up yet.

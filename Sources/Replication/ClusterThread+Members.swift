@@ -1,5 +1,6 @@
 import Cluster
 import Engine
+import Glibc
 import Keyspace
 import Machine
 import Synchronization
@@ -346,6 +347,25 @@ extension ClusterThread {
         view.sent = sentCount
         view.sentBytes = sentBytes
         view.arrivals = arrivalCount
+        view.share = exchange.view.withLock { $0?.share }
+        // TEMPORARY: a fixed map, until the planner makes one.
+        let origins = journal.next.membership.origins
+        if let text = unsafe getenv("NEEDLETAIL_FIXED_MAP"), unsafe origins.count >= atoi(text) {
+            let groups = (0..<Slot.groups).map { group in
+                let held = (0..<2).map { origins[(group / 2 + $0) % origins.count] }
+                return Placement.Group(
+                    primary: held[0], roles: [held[0]: .holds, held[1]: .holds])
+            }
+            var map = Placement(number: UInt64(origins.count), replicas: 2, groups: groups)
+            if unsafe getenv("NEEDLETAIL_FIXED_DEFAULT") != nil {
+                map.exceptions = [Array("default".utf8)]
+            }
+            let share = Share(map, me: journal.next.origin, living: alive)
+            if share != view.share {
+                view.share = share
+                exchange.sendAll(.placement(share))
+            }
+        }
         let before = exchange.view.withLock { $0?.nodes ?? [] }
         exchange.view.withLock { $0 = view }
         if !before.elementsEqual(

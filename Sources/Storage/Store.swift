@@ -1,4 +1,5 @@
 public import Buffers
+public import Cluster
 public import Keyspace
 public import Machine
 public import Synchronization
@@ -98,6 +99,8 @@ public import Synchronization
     /// The owner of the record that changed last, while keyspace notifications are on.
     var changedOwner = RecordOwner.anonymous
     public var hooked = HookedChanges()
+    /// nil: this node holds every record.
+    public var share: Share? = nil
 
     /// `wakers` has an element for each shard.
     public init(

@@ -138,6 +138,7 @@ extension Shard {
             findRecords(of: table, number: wait, for: asker)
         case .alone: stopSharing()
         case .topology: publishTopology()
+        case .placement(let share): adopt(share)
         case .countSubscribers(let table, let key, let id, let asker):
             sendSubscriberCount(table, key, id: id, to: asker)
         case .message(let message):

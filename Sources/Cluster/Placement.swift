@@ -1,0 +1,128 @@
+public import Keyspace
+
+/// The map that says which members hold which groups. A cluster has one only after it has had more
+/// members than copies.
+public struct Placement: Equatable, Sendable {
+    public enum Role: UInt8, Sendable {
+        /// The member takes the group's changes and copies its records. It serves nothing yet.
+        case gains
+        case holds
+        /// The member still takes the group's changes, but passes requests on.
+        case leaves
+    }
+
+    public struct Group: Equatable, Sendable {
+        /// The holder that gets passed requests while it lives.
+        public var primary: Origin
+        public var roles: [Origin: Role]
+
+        public init(primary: Origin, roles: [Origin: Role]) {
+            self.primary = primary
+            self.roles = roles
+        }
+    }
+
+    /// Grows with every change.
+    public var number: UInt64
+    /// How many copies of each group the planner aims at.
+    public var replicas: Int
+    /// The shared tables whose rule `spread` differs from `isSpreadByDefault`.
+    public var exceptions: Set<[UInt8]> = []
+    public var groups: [Group]
+
+    public init(number: UInt64, replicas: Int, groups: [Group]) {
+        self.number = number
+        self.replicas = replicas
+        self.groups = groups
+    }
+
+    private static let databases = (["default"] + (1..<16).map { "db\($0)" }).map { Array($0.utf8) }
+
+    /// Redis' databases are on every node unless the admin says otherwise, because their commands
+    /// may name any keys.
+    public static func isSpreadByDefault(_ name: some Collection<UInt8>) -> Bool {
+        name.first != UInt8(ascii: "d") || !databases.contains { $0.elementsEqual(name) }
+    }
+
+    /// Not for the node's own tables.
+    public func isSpread(_ space: Space, table name: some Collection<UInt8>) -> Bool {
+        guard space == .shared else { return true }
+        return Self.isSpreadByDefault(name) != exceptions.contains { $0.elementsEqual(name) }
+    }
+
+    /// The groups in which a member has any role.
+    public func kept(by origin: Origin) -> GroupSet {
+        GroupSet { groups[$0].roles[origin] != nil }
+    }
+
+    /// The groups whose requests a member answers.
+    public func served(by origin: Origin) -> GroupSet {
+        GroupSet { groups[$0].roles[origin] == .holds }
+    }
+
+    /// The members that serve a group, the primary first.
+    public func holders(of group: Int) -> [Origin] {
+        let primary = groups[group].primary
+        return groups[group].roles.filter { $0.value == .holds }.keys.sorted {
+            ($0 == primary ? 0 : 1, $0) < ($1 == primary ? 0 : 1, $1)
+        }
+    }
+
+    /// How many groups are on their way to or from a member.
+    public var moving: Int { groups.count { $0.roles.values.contains { $0 != .holds } } }
+}
+
+/// One node's view of the map.
+public final class Share: Equatable, Sendable {
+    public let map: Placement
+    public let me: Origin
+    /// The other members that this node hears.
+    public let living: Set<Origin>
+    public let served: GroupSet
+    public let kept: GroupSet
+    /// The first living holder of each group, which may be this node; 0: there is none.
+    private let firsts: [Origin]
+
+    public init(_ map: Placement, me: Origin, living: Set<Origin>) {
+        self.map = map
+        self.me = me
+        self.living = living
+        served = map.served(by: me)
+        kept = map.kept(by: me)
+        firsts = map.groups.indices.map {
+            map.holders(of: $0).first { $0 == me || living.contains($0) } ?? 0
+        }
+    }
+
+    /// All nodes that hear the same members get the same answer.
+    public func firstHolder(of group: Int) -> Origin? { firsts[group] == 0 ? nil : firsts[group] }
+
+    public func place(of group: Int) -> Place {
+        served.has(group) ? .here : firstHolder(of: group).map(Place.at) ?? .nowhere
+    }
+
+    /// Whom to ask for each group: this node for those that it serves. Groups without a living
+    /// holder are in no set.
+    public var sources: [Origin: GroupSet] {
+        var sources: [Origin: GroupSet] = [:]
+        for (group, first) in firsts.enumerated() where first != 0 {
+            sources[served.has(group) ? me : first, default: []].insert(group: group)
+        }
+        return sources
+    }
+
+    /// The groups without a living holder.
+    public var orphans: GroupSet { GroupSet { firsts[$0] == 0 } }
+
+    public static func == (one: Share, other: Share) -> Bool {
+        one.map == other.map && one.me == other.me && one.living == other.living
+    }
+}
+
+/// Where a request about a key is answered.
+public enum Place: Equatable, Sendable {
+    case here
+    case at(Origin)
+    /// No holder of the key's group is alive.
+    case nowhere
+}

@@ -1,0 +1,9 @@
+import Cluster
+import Storage
+
+extension Shard {
+    /// Takes a new map, or the same map after a member has died or returned.
+    mutating func adopt(_ share: Share?) {
+        store.share = share
+    }
+}
