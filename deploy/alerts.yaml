@@ -114,3 +114,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Writes of {{ $labels.instance }} lost to later writes of the same keys after a partition."
+      - alert: NeedletailGroupsUnreachable
+        expr: needletail_cluster_groups_unreachable > 0
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} groups have no living holder, so requests for their keys fail."
+      - alert: NeedletailCopiesMissing
+        expr: needletail_cluster_groups_short_of_copies > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} groups have had too few copies for half an hour."
+      - alert: NeedletailCopiesDiffered
+        expr: increase(needletail_cluster_audit_differences_total[2h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "An audit found records that differed. The log of {{ $labels.instance }} names them and their node."

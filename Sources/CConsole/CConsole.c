@@ -175,6 +175,9 @@ static const unsigned char files_md[] = {
 static const unsigned char logs_md[] = {
 #embed "../../docs/reference/logs.md"
 };
+static const unsigned char spread_md[] = {
+#embed "../../docs/guides/spread.md"
+};
 static const unsigned char chat_md[] = {
 #embed "../../docs/guides/chat.md"
 };
@@ -362,6 +365,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/hooks.md", MARKDOWN, hooks_md),
     FILE("/assets/docs/files.md", MARKDOWN, files_md),
     FILE("/assets/docs/logs.md", MARKDOWN, logs_md),
+    FILE("/assets/docs/spread.md", MARKDOWN, spread_md),
     FILE("/assets/docs/chat.md", MARKDOWN, chat_md),
     FILE("/assets/docs/presence.md", MARKDOWN, presence_md),
     FILE("/assets/docs/replace-polling.md", MARKDOWN, replace_polling_md),

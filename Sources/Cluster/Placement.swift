@@ -114,6 +114,13 @@ public final class Share: Equatable, Sendable {
     /// The groups without a living holder.
     public var orphans: GroupSet { GroupSet { firsts[$0] == 0 } }
 
+    /// How many groups have fewer living holders than the map asks for.
+    public var shortCount: Int {
+        map.groups.indices.count { group in
+            map.holders(of: group).count { $0 == me || living.contains($0) } < map.replicas
+        }
+    }
+
     public static func == (one: Share, other: Share) -> Bool {
         one.map == other.map && one.me == other.me && one.living == other.living
     }

@@ -1,6 +1,6 @@
 import Wire
 
-/// What `needletail status` says: a verdict and four lines of figures, from a node's answers.
+/// What `needletail status` says: a verdict and a few lines of figures, from a node's answers.
 public struct NodeStatus: Equatable, Sendable {
     public let lines: [String]
     public let isWell: Bool
@@ -25,19 +25,30 @@ public struct NodeStatus: Equatable, Sendable {
         let lagMs = alive.map { $0.value["lag_ms"].number }.max() ?? 0
         let connections = metrics["connections"]
         let size = { (field: Field) in Self.size(field.number) }
-        lines = [
-            trouble ?? "All is well.",
-            "node     \(id) at \(own.name), version \(metrics["version"].text), "
-                + "up for \(Self.time(ms: metrics["uptime_seconds"].number * 1000))",
-            "data     \(Self.count(metrics["key_count"].number, "key")) in "
-                + "\(Self.count(metrics["tables"].number, "table")), "
-                + "\(size(metrics["keyspace_bytes"])) of \(size(metrics["memory"]["limit_bytes"]))",
-            "clients  \(connections["open"].number) of \(connections["limit"].number) connections, "
-                + Self.count(metrics["streams"]["open"].number, "listener"),
-            members.count == 1
-                ? "cluster  this node runs alone"
-                : "cluster  \(alive.count) of \(members.count) nodes alive, "
-                    + "at most \(Self.time(ms: lagMs)) behind",
+        lines =
+            [
+                trouble ?? "All is well.",
+                "node     \(id) at \(own.name), version \(metrics["version"].text), "
+                    + "up for \(Self.time(ms: metrics["uptime_seconds"].number * 1000))",
+                "data     \(Self.count(metrics["key_count"].number, "key")) in "
+                    + "\(Self.count(metrics["tables"].number, "table")), "
+                    + "\(size(metrics["keyspace_bytes"])) of \(size(metrics["memory"]["limit_bytes"]))",
+                "clients  \(connections["open"].number) of \(connections["limit"].number) connections, "
+                    + Self.count(metrics["streams"]["open"].number, "listener"),
+                members.count == 1
+                    ? "cluster  this node runs alone"
+                    : "cluster  \(alive.count) of \(members.count) nodes alive, "
+                        + "at most \(Self.time(ms: lagMs)) behind",
+            ] + Self.spread(own.value)
+    }
+
+    private static func spread(_ own: Field) -> [String] {
+        let map = own["map"]
+        guard map["number"].number > 0 else { return [] }
+        let moving = map["moving"].number
+        return [
+            "spread   \(map["replicas"].number) copies, this node holds \(own["groups"].number) "
+                + "of 128 groups, \(moving == 0 ? "none" : "\(moving)") moving"
         ]
     }
 
@@ -48,6 +59,10 @@ public struct NodeStatus: Equatable, Sendable {
         if ready["status"].text != "ready" { return "Not ready. \(ready["error"].text)." }
         if own["engine"].text == "away" {
             return "The node does not reach its engine. Read engine/engine.log in its --dir."
+        }
+        if case let lost = own["map"]["unreachable"].number, lost > 0 {
+            return "\(count(lost, "group")) of 128 without a living holder. "
+                + "Requests for those keys get 503. Start the silent nodes."
         }
         if ready["memory"].text.hasSuffix("refused") {
             return "Memory is full, so writes are refused. Reading goes on. "

@@ -29,7 +29,8 @@ public struct QueryParameters: OptionSet, Sendable {
     @inlinable static var hold: QueryParameters { QueryParameters(rawValue: 1 << 22) }
     @inlinable static var linger: QueryParameters { QueryParameters(rawValue: 1 << 23) }
     @inlinable static var datastar: QueryParameters { QueryParameters(rawValue: 1 << 24) }
-    private static let count = 25
+    @inlinable static var map: QueryParameters { QueryParameters(rawValue: 1 << 25) }
+    private static let count = 26
 
     /// Accepts everything. Links to pages may carry parameters that another site added.
     @inlinable static var any: QueryParameters { QueryParameters(rawValue: .max) }
@@ -58,6 +59,7 @@ public struct QueryParameters: OptionSet, Sendable {
         case 22: "hold"
         case 23: "linger"
         case 24: "datastar"
+        case 25: "map"
         default: "node"
         }
     }

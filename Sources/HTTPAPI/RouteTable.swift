@@ -354,7 +354,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case .membership:
             Row(
                 path: "/membership",
-                get: Operation(summary: "The nodes of the cluster", takes: .detail))
+                get: Operation(summary: "The nodes of the cluster", takes: [.detail, .map]))
         case .tables:
             Row(path: "/admin/tables", get: Operation(summary: "List the tables", access: .admin))
         case .connections:

@@ -50,7 +50,12 @@ extension Paths {
         parameters: [
             Parameter(
                 name: "detail", place: .query, text: "`1` adds what is known of each node.",
-                schema: #"{"type":"string"}"#)
+                schema: #"{"type":"string"}"#),
+            Parameter(
+                name: "map", place: .query,
+                text:
+                    "`1` shows which nodes hold each group, and the running moves: see [spreading data](../guides/spread.md).",
+                schema: #"{"type":"string"}"#),
         ],
         replies: [.badRequest], answer: #"["127.0.0.1:6660"]"#)
 

@@ -65,6 +65,8 @@ public import Synchronization
         case topology
         /// The map has changed, or who is alive under it.
         case placement(Share?)
+        /// An audit found this record to differ here, with the stamp `seen`.
+        case mend(Entry, seen: Stamp, drops: Bool)
         /// The node is a single node again. Nothing waits for the cluster any longer.
         case alone
     }
@@ -90,6 +92,7 @@ public import Synchronization
         case forget(Origin)
         /// These members are gone for good, and the remaining ones are not a majority.
         case regroup(without: [Origin])
+        case audit
         case wantRound(shard: Int)
         case drafted(number: UInt64, shard: Int, [Entry])
         case stop
@@ -297,6 +300,7 @@ public struct ClusterView: Sendable {
     /// How many local changes the engine has not stored yet.
     public var unstored = 0
     public var appends = AppendMetrics()
+    public var audits = AuditCounts()
     public var merged: UInt64 = 0
     public var sent: UInt64 = 0
     public var sentBytes: UInt64 = 0

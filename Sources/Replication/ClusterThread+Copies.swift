@@ -9,6 +9,7 @@ struct Walking {
         case relay
         /// Writes local changes from earlier runs into the chain again.
         case repeating
+        case audit(AuditScan)
         /// Sends a full copy to a member. The last chunk is kept for retransmission.
         case copy(inbox: String, next: UInt32, last: [UInt8])
     }
@@ -94,6 +95,9 @@ extension ClusterThread {
             guard isDone else { return }
             walks[number] = nil
             replica!.relayed(&journal)
+        case .audit(let scan):
+            if isDone { walks[number] = nil }
+            scanned(entries, for: scan, isDone: isDone)
         case .repeating:
             write(entries)
             guard isDone else { return }

@@ -23,6 +23,8 @@ extension ClusterThread {
                 receiveMessage(payload)
             } else if subject.hasPrefix("c.") {
                 deliver(payload)
+            } else if subject.hasPrefix("a.") {
+                receiveAudit(payload)
             } else if subject.hasPrefix("n.") {
                 if let replyTo { receiveRequest(payload, replyTo) }
             } else {

@@ -344,6 +344,7 @@ extension ClusterThread {
         view.unstored = replica?.outbox.count ?? 0
         view.merged = journal.mergedCount
         view.appends = appends
+        view.audits = audits.counts
         view.sent = sentCount
         view.sentBytes = sentBytes
         view.arrivals = arrivalCount

@@ -157,6 +157,7 @@ final class ClusterThread {
     var sentCount: UInt64 = 0
     var sentBytes: UInt64 = 0
     var appends = AppendMetrics()
+    var audits = Auditing()
     /// During shutdown, the deadline for the last changes to reach the engine.
     private var endMs: Int64?
 
@@ -303,6 +304,7 @@ final class ClusterThread {
             link.subscribe("n.\(file.origin)")
             link.subscribe("h.\(file.origin)")
             link.subscribe("r.*")
+            link.subscribe("a.\(file.origin)")
             inbox = link.newInbox()
             self.link = link
         } catch {
@@ -384,6 +386,7 @@ final class ClusterThread {
             tendEngine()
             removeEngines()
             forgetMembers()
+            tendAudit()
             if isConnected, let replica {
                 // A node that was cut off has missed the live messages about members.
                 readMembers()
@@ -463,6 +466,7 @@ final class ClusterThread {
         case .message(let message): link?.publish("c.\(journal.next.origin)", message.packed)
         case .forget(let origin): if !forgotten.contains(origin) { forgotten.append(origin) }
         case .regroup(let gone): regroup(without: gone)
+        case .audit: beginAudit()
         case .wantRound(let shard): strong.wanting.insert(shard)
         case .drafted(let number, let shard, let entries): drafted(number, entries, by: shard)
         case .stop: endMs = nowMs + Self.lingerMs

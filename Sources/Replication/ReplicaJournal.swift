@@ -31,11 +31,16 @@ struct ReplicaJournal: Records {
     }
 
     mutating func merge(_ entry: Entry) {
-        guard let slot = Self.slot(of: entry.value) else { return }
-        let shard = Slot.shard(ofGroup: Slot.group(slot), shards: merges.count)
+        guard let shard = shard(of: entry) else { return }
         merges[shard].append(entry)
         hasMerges = true
         mergedCount += 1
+    }
+
+    func shard(of entry: Entry) -> Int? {
+        Self.slot(of: entry.value).map {
+            Slot.shard(ofGroup: Slot.group($0), shards: merges.count)
+        }
     }
 
     private static func slot(of record: [UInt8]) -> UInt16? {

@@ -1,5 +1,7 @@
 import Glibc
 import HTTPAPI
+import Keyspace
+import Storage
 import Wire
 
 /// Routes for the project's own tests: replies of any size, streams, echoes, a crash. They exist
@@ -28,8 +30,21 @@ extension Shard {
             }
             return
         }
+        if request.path.equals("/_test/damage") { return damage(line, request, shape) }
         if request.path.equals("/_test/crash") { abort() }
         replyError(line, shape, .notFound, "There is no such test route")
+    }
+
+    /// Damages the key `n` of the table `audited` on this node alone.
+    private mutating func damage(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        let (key, drops) = (Array("\(number(request, "n"))".utf8), number(request, "drop") == 1)
+        let table = unsafe Array("audited".utf8).withUnsafeBytes {
+            unsafe store.table($0, adding: false)
+        }
+        guard let table else { return replyError(line, shape, .notFound, "There is no such table") }
+        let target = unsafe key.withUnsafeBytes { unsafe store.shard(of: $0, in: table) }
+        run(on: target) { $0.damage(RecordName(table: table, key: key), drops: drops) }
+        replyFiller(line, shape, count: 0)
     }
 
     private mutating func replyFiller(

@@ -136,6 +136,7 @@ extension Shard {
         case .verdict(let isAgreed): answerDraft(isAgreed: isAgreed)
         case .findRecords(let table, let wait, let asker):
             findRecords(of: table, number: wait, for: asker)
+        case .mend(let entry, let seen, let drops): mend(entry, seen: seen, drops: drops)
         case .alone: stopSharing()
         case .topology: publishTopology()
         case .placement(let share): adopt(share)
@@ -205,7 +206,7 @@ extension Shard {
     }
 
     /// Merges a change made on another node.
-    private mutating func merge(_ record: borrowing JournalRecord) {
+    mutating func merge(_ record: borrowing JournalRecord) {
         guard let table = unsafe self.store.table(record.space, record.table),
             let owner = unsafe store.owners.number(
                 adding: Identifier(high: record.owner.high, low: record.owner.low),

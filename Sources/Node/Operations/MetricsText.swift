@@ -1,4 +1,6 @@
+import Cluster
 import Files
+import Keyspace
 import Replication
 import Storage
 
@@ -147,6 +149,29 @@ struct MetricsText {
         counter("needletail_cluster_merged_changes", "Changes of other nodes.", cluster.merged)
         counter(
             "needletail_cluster_home_moves", "Moves of the home to this node.", cluster.arrivals)
+        counter(
+            "needletail_cluster_audits", "Audits that this node has led.", cluster.audits.finished)
+        counter(
+            "needletail_cluster_audit_differences",
+            "Copies of records that its audits found to differ.",
+            cluster.audits.differing)
+        let share = cluster.share
+        gauge(
+            "needletail_cluster_map_number", "The number of the map; 0 without one.",
+            share?.map.number ?? 0)
+        gauge(
+            "needletail_cluster_groups_held", "Groups that this node serves, of 128.",
+            UInt64(share?.served.count ?? Slot.groups))
+        gauge(
+            "needletail_cluster_groups_moving", "Groups on their way to or from a node.",
+            UInt64(share?.map.moving ?? 0))
+        gauge(
+            "needletail_cluster_groups_short_of_copies",
+            "Groups with fewer living holders than --replicas.",
+            UInt64(share?.shortCount ?? 0))
+        gauge(
+            "needletail_cluster_groups_unreachable", "Groups without a living holder.",
+            UInt64(share?.orphans.count ?? 0))
     }
 
     private mutating func addFacts(_ snapshot: NodeSnapshot) {

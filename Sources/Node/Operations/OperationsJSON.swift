@@ -1,4 +1,6 @@
+import Cluster
 import Files
+import Keyspace
 import Replication
 import Storage
 
@@ -107,6 +109,14 @@ struct OperationsJSON {
             var text = "\(quoted(node.address)):{\"status\":\"\(status)\""
             text += ",\"last_heartbeat\":\(node.lastHeardMs),\"leader\":\(node.isLeader)"
             text += ",\"node_id\":\(quoted(node.nodeID)),\"lag_ms\":\(node.lagMs)"
+            if let map = cluster.share?.map {
+                text += ",\"groups\":\(map.served(by: node.origin).count)"
+            }
+            if isMe, let share = cluster.share {
+                text +=
+                    ",\"map\":{\"number\":\(share.map.number),\"replicas\":\(share.map.replicas)"
+                text += ",\"moving\":\(share.map.moving),\"unreachable\":\(share.orphans.count)}"
+            }
             if isMe {
                 text += ",\"shards\":\(snapshot.shards.count)"
                 text += ",\"version\":\(quoted(facts.version))"
@@ -116,6 +126,29 @@ struct OperationsJSON {
             return text + "}"
         }
         return "{" + members.joined(separator: ",") + "}"
+    }
+
+    /// A cluster without a map shows the number 0, and all nodes in every group.
+    var map: String {
+        guard let cluster = snapshot.cluster, let map = cluster.share?.map else {
+            let groups = Array(repeating: members, count: Slot.groups).joined(separator: ",")
+            return "{\"number\":0,\"replicas\":\(max(1, snapshot.cluster?.nodes.count ?? 1))"
+                + ",\"moving\":0,\"groups\":[\(groups)],\"moves\":[]}"
+        }
+        let addresses = Dictionary(cluster.nodes.map { ($0.origin, quoted($0.address)) }) { $1 }
+        func list(_ origins: [Origin]) -> String {
+            "[" + origins.compactMap { addresses[$0] }.joined(separator: ",") + "]"
+        }
+        let groups = map.groups.indices.map { list(map.holders(of: $0)) }
+        let moves = map.groups.enumerated().compactMap { number, group -> String? in
+            let gains = group.roles.filter { $0.value == .gains }.keys.sorted()
+            let leaves = group.roles.filter { $0.value == .leaves }.keys.sorted()
+            if gains.isEmpty, leaves.isEmpty { return nil }
+            return "{\"group\":\(number),\"gains\":\(list(gains)),\"leaves\":\(list(leaves))}"
+        }
+        return "{\"number\":\(map.number),\"replicas\":\(map.replicas),\"moving\":\(map.moving)"
+            + ",\"groups\":[\(groups.joined(separator: ","))]"
+            + ",\"moves\":[\(moves.joined(separator: ","))]}"
     }
 
     private var aloneInDetail: String {

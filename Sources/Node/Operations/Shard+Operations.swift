@@ -21,9 +21,10 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         let answer = OperationsJSON(snapshot())
-        replyText(
-            line, shape, "application/json",
-            asksForDetail(request) ? answer.membersInDetail : answer.members)
+        let text =
+            asks(request, for: "map")
+            ? answer.map : asks(request, for: "detail") ? answer.membersInDetail : answer.members
+        replyText(line, shape, "application/json", text)
     }
 
     mutating func replyMetrics(
@@ -58,11 +59,11 @@ extension Shard {
         if !isWhole { close(line) }
     }
 
-    private mutating func asksForDetail(_ request: borrowing Request) -> Bool {
+    private func asks(_ request: borrowing Request, for name: StaticString) -> Bool {
         let all = unsafe request.bytes.bytes
         var items = request.queryItems
         while let item = items.next(in: all) {
-            if all.slice(item.name).equals("detail") { return all.slice(item.value).equals("1") }
+            if all.slice(item.name).equals(name) { return all.slice(item.value).equals("1") }
         }
         return false
     }

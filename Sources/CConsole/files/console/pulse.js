@@ -53,12 +53,20 @@ export const hidden = ['This address has no metrics.',
 
 export const silentNodes = () => pulse.nodes.filter((node) => node.status === 'dead')
 
+// The figures of the map, if the cluster has one.
+export const ownMap = () => pulse.nodes.find((node) => node.map)?.map
+
 // The worst news about the nodes, and what it means; nothing if all answer.
 export function nodeTrouble() {
   const silent = silentNodes(), left = pulse.nodes.length - silent.length
   if (!silent.length) return
   const [{ node_id, last_heartbeat }] = silent
   const since = last_heartbeat ? `has been silent for ${duration(pulse.metrics.timestamp - last_heartbeat)}` : 'is silent'
+  const lost = ownMap()?.unreachable
+  if (lost) {
+    return [`${count(lost, 'group')} of 128 ${lost > 1 ? 'have' : 'has'} no living holder.`,
+      `${left} of ${pulse.nodes.length} nodes answer. Requests for the keys of the silent ones fail until one of them is back.`]
+  }
   return [silent.length > 1 ? `${count(silent.length, 'node')} are silent.` : `${node_id} ${since}.`,
     `${left} of ${pulse.nodes.length} nodes answer. ${left > silent.length
       ? 'They are a majority, so reads, writes and live updates go on.'

@@ -112,6 +112,12 @@ extension Shard {
         switch row.name {
         case "meet", "reshard": out.error(Self.joinsAtStart)
         case "forget": forget(words, into: &out)
+        case "audit":
+            if nodes.count < 2 {
+                return out.error("ERR This node runs alone: it has nothing to compare")
+            }
+            beginAudit()
+            out.simple("OK")
         case "keyslot": unsafe out.integer(Int(Slot.of(words[2])))
         case "myid": out.bulk(id)
         case "info":

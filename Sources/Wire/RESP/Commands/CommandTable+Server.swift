@@ -284,6 +284,9 @@ extension CommandTable {
             "Depends on the subcommand",
             subcommands: [
                 CommandRow(
+                    sub: "audit", 2, clusterFlags, .cluster, "3.0.0", "",
+                    "Compares the nodes' records now, and mends those that differ."),
+                CommandRow(
                     sub: "countkeysinslot", 3, [.stale], .cluster, "3.0.0", "slot",
                     "How many keys a slot has."),
                 CommandRow(

@@ -1,9 +1,41 @@
 // The nodes as this one hears them. The worst news is the heading.
-import { command, h, headline, rowHead, section, table, tickChart } from '../parts.js'
-import { hidden, nodeTrouble, onPulse, pulse, silentNodes } from '../pulse.js'
-import { duration, number } from '../words.js'
+import { every, get } from '../api.js'
+import { command, h, headline, rowHead, say, section, table, tickChart } from '../parts.js'
+import { hidden, nodeTrouble, onPulse, ownMap, pulse, silentNodes } from '../pulse.js'
+import { count, duration, number } from '../words.js'
 
 const ticks = 75
+
+// A row of the 128 groups for each node.
+function mapPicture(signal) {
+  const words = h('p.dim')
+  const rows = table('Groups by node', ['Node', 'Groups 0 to 127', 'Holds>', 'Primary of>'], ({ name, isSilent, marks }) => {
+    const sum = (...kinds) => marks.filter((mark) => kinds.includes(mark)).length
+    const moves = [sum('gains') && `gains ${sum('gains')}`, sum('leaves') && `gives up ${sum('leaves')}`].filter(Boolean)
+    const heights = { primary: 100, holds: 55, gains: 55, leaves: 25 }
+    return [
+      rowHead(name, ' ', h('small', isSilent ? 'silent' : moves.join(', '))),
+      h('td.groups', h(isSilent ? 'svg.silent' : 'svg', { viewBox: '0 0 128 100', preserveAspectRatio: 'none', 'aria-hidden': 'true' },
+        marks.map((mark, x) => mark && h(`rect.${mark}`, { x: x + .1, width: .8, y: 100 - heights[mark], height: heights[mark] })))),
+      h('td.r', number(sum('primary', 'holds'))), h('td.r', number(sum('primary'))),
+    ]
+  })
+  const picture = section('Who holds what', words, rows)
+  picture.hidden = true
+  every(1000, signal, async () => {
+    if (!ownMap()) return picture.hidden = true
+    const { groups, moves, moving } = await get('/membership?map=1')
+    picture.hidden = false
+    say(words, `Keys fall into 128 groups. A tall bar marks a group's primary, and a short bar a further copy. ${
+      moving ? `Orange is on the move: ${count(moving, 'group')}.` : 'No group is moving.'}`)
+    rows.show(pulse.nodes.map(({ address, node_id, status }) => {
+      const marks = groups.map((holders) => holders[0] === address ? 'primary' : holders.includes(address) ? 'holds' : null)
+      for (const move of moves) for (const role of ['gains', 'leaves']) if (move[role].includes(address)) marks[move.group] = role
+      return { name: node_id, isSilent: status === 'dead', marks }
+    }))
+  })
+  return picture
+}
 
 export function show(place, { signal }) {
   const head = headline(), advice = h('div.two')
@@ -20,7 +52,7 @@ export function show(place, { signal }) {
       h('td.r', !node.last_heartbeat ? 'never' : silence < 1000 ? 'now' : `${duration(silence)} ago`),
     ]
   })
-  place.append(head, list, advice)
+  place.append(head, list, mapPicture(signal), advice)
 
   let advised
   onPulse(signal, () => {
@@ -28,8 +60,9 @@ export function show(place, { signal }) {
     list.hidden = isHidden
     if (isHidden) return head.say(...hidden)
     const lag = Math.max(...nodes.map((node) => node.lag_ms ?? 0))
+    const held = ownMap() ? `${ownMap().replicas} of them hold each record of a spread table.` : 'Each holds every record.'
     head.say(...nodeTrouble() ?? (nodes.length > 1
-      ? [`All ${nodes.length} nodes answer.`, `Each holds every record. The slowest is ${number(lag)} ms behind.`]
+      ? [`All ${nodes.length} nodes answer.`, `${held} The slowest is ${number(lag)} ms behind.`]
       : ['This node runs alone.', 'It holds the only copy of its records.']))
     list.show(nodes.map((node) => ({
       node, isMe: node.node_id === metrics.node_id, silence: metrics.timestamp - node.last_heartbeat,
