@@ -2,7 +2,7 @@ public import Keyspace
 public import Wire
 
 /// A table's settings, as the admin sends them with `PUT /{t}` and as `GET /{t}` shows them:
-/// `{"table":"t","read":"public","write":"owner","consistency":"eventual"}`.
+/// `{"table":"t","read":"public","write":"owner","consistency":"eventual","spread":true}`.
 ///
 /// A missing member leaves its setting unchanged. Unknown members are refused: a misspelt one could
 /// leave a table open that should be closed. `table` is ignored, so that a client can send back
@@ -17,7 +17,7 @@ public enum TableSettingsBody {
         case invalid(offset: Int, JSONFault)
         /// The name, with its quotes.
         case unknownMember(Range<Int>)
-        case repeatedMember, badRead, badWrite, badConsistency
+        case repeatedMember, badRead, badWrite, badConsistency, badSpread
 
         /// The error for the client.
         public func sentence(in body: UnsafeRawBufferPointer) -> ErrorText {
@@ -28,11 +28,12 @@ public enum TableSettingsBody {
             case .unknownMember(let place):
                 let name = unsafe SentText(member: place, in: body)
                 return
-                    "Unknown member \(name): a table has the settings read, write and consistency"
+                    "Unknown member \(name): a table has the settings read, write, consistency and spread"
             case .repeatedMember: return "A setting is given more than once"
             case .badRead: return "read is public, authenticated, owner, granted or admin"
             case .badWrite: return "write is owner, authenticated, granted or admin"
             case .badConsistency: return "consistency is eventual or strong"
+            case .badSpread: return "spread is true or false"
             }
         }
     }
@@ -61,6 +62,13 @@ public enum TableSettingsBody {
                         return .refused(.badConsistency)
                     }
                     settings.consistency = consistency
+                } else if unsafe member.isNamed("spread", in: body) {
+                    if settings.spread != nil { return .refused(.repeatedMember) }
+                    let isTrue = unsafe value.elementsEqual("true".utf8)
+                    guard unsafe isTrue || value.elementsEqual("false".utf8) else {
+                        return .refused(.badSpread)
+                    }
+                    settings.spread = isTrue
                 } else if unsafe !member.isNamed("table", in: body) {
                     return .refused(.unknownMember(member.name))
                 }
@@ -70,12 +78,12 @@ public enum TableSettingsBody {
 
     /// The most bytes that `write` writes.
     static func byteCountMax(_ table: UnsafeRawBufferPointer) -> Int {
-        unsafe LooseText.byteCount(table) + 112
+        unsafe LooseText.byteCount(table) + 128
     }
 
     public static func write(
         _ table: UnsafeRawBufferPointer, rules: TableRules, consistency: TableConsistency,
-        into writer: inout ByteWriter
+        spread: Bool, into writer: inout ByteWriter
     ) {
         writer.write("{\"table\":")
         unsafe LooseText.write(table, into: &writer)
@@ -85,7 +93,9 @@ public enum TableSettingsBody {
         writer.write(rules.write.word)
         writer.write("\",\"consistency\":\"")
         writer.write(word(consistency))
-        writer.write("\"}")
+        writer.write("\"")
+        writeSpread(spread, into: &writer)
+        writer.write("}")
     }
 
     /// Writes a table's settings as they are stored; `parse` reads them. Inherited settings are
@@ -97,7 +107,13 @@ public enum TableSettingsBody {
         if info.consistency != .inherited {
             writeMember(",\"consistency\":\"", word(info.consistency), into: &writer)
         }
+        if let spread = info.spread { writeSpread(spread, into: &writer) }
         writer.write("}")
+    }
+
+    private static func writeSpread(_ spread: Bool, into writer: inout ByteWriter) {
+        let member: StaticString = spread ? ",\"spread\":true" : ",\"spread\":false"
+        writer.write(member)
     }
 
     private static func writeMember(

@@ -3,13 +3,16 @@ public struct TableSettings: Equatable, Sendable, BitwiseCopyable {
     public var read: ReadRule?
     public var write: WriteRule?
     public var consistency: TableConsistency?
+    public var spread: Bool?
 
     public init(
-        read: ReadRule? = nil, write: WriteRule? = nil, consistency: TableConsistency? = nil
+        read: ReadRule? = nil, write: WriteRule? = nil, consistency: TableConsistency? = nil,
+        spread: Bool? = nil
     ) {
         self.read = read
         self.write = write
         self.consistency = consistency
+        self.spread = spread
     }
 
     /// `inherited`: the rules of tables that have none of their own.
@@ -19,5 +22,6 @@ public struct TableSettings: Equatable, Sendable, BitwiseCopyable {
         if let write { info.own.write = write }
         info.rules = info.own.over(inherited)
         if let consistency { info.consistency = consistency }
+        if let spread { info.spread = spread }
     }
 }

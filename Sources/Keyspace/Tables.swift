@@ -40,6 +40,8 @@ public struct TableInfo: Sendable {
     public var rules: TableRules
     public var own = OwnRules()
     public var consistency = TableConsistency.inherited
+    /// The operator's rule `spread`. It takes effect when the cluster's map has it.
+    public var spread: Bool?
     /// Set by an operator's `PUT /{t}`: such a table exists even with no record in it.
     public var isConfigured = false
     /// The table has no records and exists only because of subscriptions. Its number may be reused

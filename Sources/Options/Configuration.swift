@@ -63,6 +63,10 @@ public struct Configuration: Sendable {
     public var consistency = ConsistencyChoice.eventual
     /// Whether a member without a majority still takes writes that read first.
     public var minorityWrites = false
+    public var replicas = Replicas.auto
+    public var healAfterMs = 0
+    public var zone: String?
+    public var respCluster = RESPClusterChoice.proxy
     public var memberHeartbeatMs = 0
     public var enginePort: Int?
     public var silenceMaxMs = 0
@@ -224,6 +228,9 @@ public enum SignupChoice: String, Sendable, CaseIterable { case open, closed }
 public enum ScriptsChoice: String, Sendable, CaseIterable { case admin, everyone }
 
 public enum ConsistencyChoice: String, Sendable, CaseIterable { case eventual, strong }
+
+/// What a node does with a Redis command about a key of another node.
+public enum RESPClusterChoice: String, Sendable, CaseIterable { case proxy, redirect }
 
 /// Who may read the records of a table.
 public enum ReadChoice: String, Sendable, CaseIterable {

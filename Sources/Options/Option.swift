@@ -205,6 +205,15 @@ public struct Meaning: Sendable {
             Network.list, set)
     }
 
+    static func replicas(_ set: @escaping @Sendable (inout Configuration, Replicas) -> Void)
+        -> Meaning
+    {
+        Meaning(
+            "N|auto|all",
+            "auto, all, or a whole number from \(Replicas.counts.lowerBound) to "
+                + "\(Replicas.counts.upperBound)", Replicas.init, set)
+    }
+
     static func rate(_ set: @escaping @Sendable (inout Configuration, Rate) -> Void) -> Meaning {
         Meaning(
             "N/PERIOD,BURST",

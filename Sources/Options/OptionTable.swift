@@ -213,6 +213,28 @@ extension Option {
             "minority-writes", .cluster, .toggle { $0.minorityWrites = $1 }, default: .none,
             doc: "A node without a majority still takes writes that read first, such as INCR and "
                 + "LPOP. They can erase what the majority wrote meanwhile." + sharedNote),
+        Option(
+            "replicas", .cluster, .replicas { $0.replicas = $1 }, default: .value("auto"),
+            doc: "How many nodes hold each record of a spread table. auto is more than half of the "
+                + "nodes, and at least 3. A cluster from an earlier version has all." + sharedNote),
+        Option(
+            "heal-after", .cluster, .duration(1000...604_800_000) { $0.healAfterMs = $1 },
+            default: .value("10m"),
+            doc: "When a node has been dead for so long, other nodes copy its share of the records."
+                + sharedNote),
+        Option(
+            "zone", .cluster,
+            .text(
+                "NAME", "1 to 64 letters, digits, dots, dashes or underscores",
+                where: { (1...64).contains($0.utf8.count) && $0.utf8.allSatisfy(isIDByte) }
+            ) { $0.zone = $1 }, default: .none,
+            doc:
+                "The rack or data center of this node. The copies of a record lie in as many zones "
+                + "as there are."),
+        Option(
+            "resp-cluster", .cluster, .choice { $0.respCluster = $1 }, default: .value("proxy"),
+            doc: "Whether a node passes a Redis command on to the key's node, or answers -MOVED."
+                + sharedNote),
     ]
 
     private static let sharedNote = " CONFIG SET changes it for the whole cluster."
@@ -410,9 +432,7 @@ extension Option {
     ]
 
     private static let later: [Option] = [
-        upcoming("resp-cluster", "proxy|redirect", "Whether RESP clients get -MOVED."),
-        upcoming("election-ms", "LO-HI", "The span of Raft election timeouts."),
-        upcoming("replicas", "N|auto", "The copies of each record in a cluster."),
+        upcoming("election-ms", "LO-HI", "The span of Raft election timeouts.")
     ]
 
     private static func upcoming(

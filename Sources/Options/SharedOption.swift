@@ -10,10 +10,12 @@ public enum SharedOption: String, Sendable, CaseIterable {
     case tokenIssuer = "token-issuer"
     case tokenAudience = "token-audience"
     case minorityWrites = "minority-writes"
-    case eviction
+    case eviction, replicas
+    case healAfter = "heal-after"
+    case respCluster = "resp-cluster"
 
-    /// The values that `CONFIG SET` takes; empty if the option cannot change while a node runs.
-    public var choices: [String] {
+    /// The words that `CONFIG SET` takes.
+    private var choices: [String] {
         switch self {
         case .tableRead: ReadChoice.allCases.map(\.rawValue)
         case .tableWrite: WriteChoice.allCases.map(\.rawValue)
@@ -21,11 +23,40 @@ public enum SharedOption: String, Sendable, CaseIterable {
         case .scripts: ScriptsChoice.allCases.map(\.rawValue)
         case .minorityWrites: ["yes", "no"]
         case .eviction: EvictionChoice.allCases.map(\.rawValue)
-        case .consistency, .tokenKeys, .tokenIssuer, .tokenAudience: []
+        case .respCluster: RESPClusterChoice.allCases.map(\.rawValue)
+        case .replicas: ["auto", "all"]
+        case .healAfter, .consistency, .tokenKeys, .tokenIssuer, .tokenAudience: []
         }
     }
 
-    public var canChange: Bool { !choices.isEmpty }
+    /// Whether the option can change while a node runs.
+    public var canChange: Bool { !choices.isEmpty || self == .healAfter }
+
+    /// A value of `CONFIG SET` as a number; nil if the value is invalid.
+    public func code(of value: String) -> UInt32? {
+        if let place = choices.firstIndex(of: value) { return UInt32(place) }
+        var read = Configuration()
+        guard self == .replicas || self == .healAfter, read.set(self, to: value) else { return nil }
+        return UInt32(self == .replicas ? read.replicas.copies(among: .max) : read.healAfterMs)
+    }
+
+    public func value(ofCode code: UInt32) -> String {
+        if Int(code) < choices.count { return choices[Int(code)] }
+        return self == .healAfter ? ValueText.duration(Int(code)) : "\(code)"
+    }
+
+    /// Completes the sentence "the value must be …".
+    public var expects: String {
+        guard self == .replicas || self == .healAfter else {
+            return "one of the following: " + choices.joined(separator: ", ")
+        }
+        return Option.table.first { $0.name == rawValue }?.meaning.expects ?? ""
+    }
+
+    /// A cluster's rules. One that began before `--replicas` existed keeps every record everywhere.
+    public static func rules(ofCluster saved: [String]) -> [String] {
+        saved.contains(where: replicas.isSet) ? saved : saved + [replicas.rule("all")]
+    }
 
     public func rule(_ value: String?) -> String {
         value.map { "--\(rawValue) \($0)" } ?? "no --\(rawValue)"
@@ -49,6 +80,9 @@ extension Configuration {
         case .tokenAudience: tokenAudience
         case .minorityWrites: minorityWrites ? "yes" : "no"
         case .eviction: eviction.rawValue
+        case .replicas: replicas.description
+        case .healAfter: ValueText.duration(healAfterMs)
+        case .respCluster: respCluster.rawValue
         }
     }
 
@@ -60,7 +94,8 @@ extension Configuration {
         // Earlier releases did not save `--token-keys`, and used the flags given at each start.
         let isOutdated = !saved.contains(where: SharedOption.tokenKeys.isSet)
         var rules = saved
-        for option in SharedOption.allCases where option != .consistency || isAlone {
+        for option in SharedOption.allCases
+        where isAlone || (option != .consistency && option != .replicas) {
             let rule = option.rule(self[option])
             let isReplaced = (isAlone || !option.canChange) && sources[option.rawValue] != nil
             guard isOutdated || isReplaced, !rules.contains(rule) else { continue }

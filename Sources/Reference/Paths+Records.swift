@@ -370,7 +370,7 @@ extension Paths {
                 sample: Sample(
                     "/flights",
                     answer:
-                        #"{"table":"flights","read":"public","write":"owner","consistency":"eventual"}"#
+                        #"{"table":"flights","read":"public","write":"owner","consistency":"eventual","spread":true}"#
                 )),
             Operation(
                 method: "PUT", name: "putTable", title: "Set a table's rules",
@@ -387,7 +387,7 @@ extension Paths {
                 sample: Sample(
                     "/notes", body: #"{"read":"owner"}"#,
                     answer:
-                        #"{"table":"notes","read":"owner","write":"owner","consistency":"eventual"}"#
+                        #"{"table":"notes","read":"owner","write":"owner","consistency":"eventual","spread":true}"#
                 )),
         ])
 }

@@ -65,7 +65,7 @@ public struct ClusterBootstrap {
         // The last survivor ignores its former join address.
         if isAlone { alone = known }
         let cluster = isAlone ? nil : try rejoinOrJoin(known)
-        savedRules = (cluster ?? known)?.rules ?? []
+        savedRules = cluster.map { SharedOption.rules(ofCluster: $0.rules) } ?? known?.rules ?? []
         let fixed = SharedOption.allCases.filter { !$0.canChange }
         if let conflict = configuration.takeOver(savedRules, of: fixed) {
             throw SystemError("open \(directory)", EINVAL, hint: conflict)
@@ -155,7 +155,7 @@ public struct ClusterBootstrap {
             engineListen: engineListen, engineAddress: Self.text(host, enginePort),
             engine: engine, signingKey: signingKey,
             rules: { [engineRule] in [engineRule] + options().sharedRules },
-            takesMinorityWrites: { options().minorityWrites },
+            options: options,
             silenceMaxMs: Int64(configuration.silenceMaxMs),
             heartbeatMs: Int64(configuration.memberHeartbeatMs))
         settings.join = configuration.join.map { "\($0)" }
@@ -188,6 +188,7 @@ public struct ClusterBootstrap {
     /// because a member that never starts makes a majority harder to reach.
     private func objection(to rules: [String]) -> String? {
         var taken = configuration
+        let rules = SharedOption.rules(ofCluster: rules)
         if let conflict = engineConflict(rules) ?? taken.takeOver(rules) { return conflict }
         guard let source = taken.tokenKeys, let reason = whyUnreadable(source) else {
             return nil

@@ -151,6 +151,9 @@ public import Synchronization
         waker = try Waker.make()
     }
 
+    /// Whether some member has not announced that it can work with a map.
+    public var mayHaveOldMembers: Bool { view.withLock { $0?.mayHaveOldMembers ?? false } }
+
     public var shardCount: Int { shardWakers.count }
 
     // MARK: The thread's life
@@ -292,6 +295,7 @@ public struct ClusterView: Sendable {
     /// Why the node should get no clients, whether it has caught up or not.
     public var trouble: StaticString?
     public var isClockFar = false
+    var mayHaveOldMembers = false
     /// How many members report that they are not well.
     public var behindCount = 0
     public var lostWrites: UInt64 = 0

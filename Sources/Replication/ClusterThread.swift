@@ -3,6 +3,7 @@ import Engine
 import Glibc
 import Keyspace
 import Machine
+import Options
 import Synchronization
 
 /// What the cluster's thread is given before it starts.
@@ -18,8 +19,8 @@ struct ClusterSettings: Sendable {
     var signingKey: [UInt8]
     /// The options that a joining node adopts.
     var rules: @Sendable () -> [String]
-    /// `--minority-writes`, which CONFIG SET can change.
-    var takesMinorityWrites: @Sendable () -> Bool
+    /// The node's options, with the changes of CONFIG SET.
+    var options: @Sendable () -> Configuration
     /// A member that is silent for this long is considered dead.
     var silenceMaxMs: Int64 = 1500
     var heartbeatMs: Int64
@@ -184,7 +185,7 @@ final class ClusterThread {
     func run() -> Bool {
         readClocks()
         startedMs = nowMs
-        takesMinorityWrites = settings.takesMinorityWrites()
+        takesMinorityWrites = settings.options().minorityWrites
         health.block = .starting
         if journal.next.origin > 0 { beginRollCall() }
         while !hasEnded, !admissions.isOver {
@@ -403,7 +404,7 @@ final class ClusterThread {
         }
         if nowMs >= viewDueMs {
             viewDueMs = nowMs + 100
-            takesMinorityWrites = settings.takesMinorityWrites()
+            takesMinorityWrites = settings.options().minorityWrites
             checkReplicas()
             publishView()
         }

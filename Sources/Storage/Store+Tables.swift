@@ -1,3 +1,4 @@
+import Cluster
 public import Keyspace
 
 /// Which tables are strong, and what that means on a single node: a write is synced before a client
@@ -9,6 +10,14 @@ extension Store {
         let own = tables[table].consistency
         guard own == .inherited else { return own }
         return limits.isStrongByDefault && table >= ReservedTable.count ? .strong : .eventual
+    }
+
+    /// The table's rule `spread`: its own, or else true for all but Redis' databases.
+    public mutating func spreadRule(of table: TableNumber) -> Bool {
+        learn(table)
+        return unsafe tables[table].spread
+            ?? (tables[table].space != .shared
+                || Placement.isSpreadByDefault(tableName(table)))
     }
 
     /// Called when the settings of tables have changed, or `--eviction`, which spares strong tables.

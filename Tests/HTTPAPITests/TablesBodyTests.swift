@@ -228,6 +228,7 @@ import Wire
         for body in ["{\"consistency\":\"inherited\"}", "{\"consistency\":1}"] {
             #expect(settings(body) == .refused(.badConsistency))
         }
+        #expect(settings("{\"spread\":\"true\"}") == .refused(.badSpread))
         #expect(settings("{\"raed\":\"owner\"}") == .refused(.unknownMember(1..<7)))
         #expect(
             settings("{\"read\":\"owner\",\"read\":\"public\"}") == .refused(.repeatedMember))
@@ -242,24 +243,26 @@ import Wire
                     written(TableSettingsBody.byteCountMax(name)) {
                         TableSettingsBody.write(
                             name, rules: TableRules(read: read, write: write),
-                            consistency: consistency, into: &$0)
+                            consistency: consistency, spread: false, into: &$0)
                     }
                 }
                 #expect(
                     settings(shown)
-                        == .settings(.init(read: read, write: write, consistency: consistency)))
+                        == .settings(
+                            .init(read: read, write: write, consistency: consistency, spread: false)
+                        ))
             }
         }
         let shown = withExact(bytes("t")) { name in
             written {
                 TableSettingsBody.write(
-                    name, rules: TableRules(), consistency: .strong,
+                    name, rules: TableRules(), consistency: .strong, spread: true,
                     into: &$0)
             }
         }
         #expect(
             shown
-                == "{\"table\":\"t\",\"read\":\"public\",\"write\":\"owner\",\"consistency\":\"strong\"}"
+                == "{\"table\":\"t\",\"read\":\"public\",\"write\":\"owner\",\"consistency\":\"strong\",\"spread\":true}"
         )
     }
 }

@@ -31,6 +31,7 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
             "--consistency strong", "--table-read owner", "--table-write admin", "--signup open",
             "--scripts everyone", "--token-keys https://example.com/keys", "--token-issuer a b",
             "--token-audience c", "--minority-writes yes", "--eviction none",
+            "--replicas 3", "--heal-after 90s", "--resp-cluster redirect",
         ]
         var node = try configuration(["--signup", "open"])
         #expect(node.takeOver(["--signup closed"] + rules) == nil)
@@ -63,6 +64,28 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         var node = try configuration(["--eviction", "lru"])
         #expect(node.takeOver(node.rules(restartingWith: ["no --token-keys"])) == nil)
         #expect(node.eviction == .lru)
+    }
+
+    @Test func `an upgraded cluster keeps every record on every node`() throws {
+        var node = try configuration([])
+        let saved = node.rules(restartingWith: ["--signup open"])
+        #expect(node.takeOver(SharedOption.rules(ofCluster: saved)) == nil)
+        #expect(node.replicas == .all)
+    }
+
+    @Test func `auto survives the loss of any half of the nodes`() {
+        #expect((1...8).map(Replicas.auto.copies) == [1, 2, 3, 3, 3, 4, 4, 5])
+    }
+
+    @Test(
+        arguments: [
+            (SharedOption.replicas, "2", "2"), (.replicas, "all", "all"), (.replicas, "1", nil),
+            (.healAfter, "600", "10m"), (.healAfter, "0", nil), (.consistency, "strong", nil),
+        ] as [(SharedOption, String, String?)])
+    func `CONFIG SET takes what the flag takes`(
+        _ option: SharedOption, _ given: String, _ kept: String?
+    ) {
+        #expect(option.code(of: given).map(option.value) == kept)
     }
 
     @Test func `a restart changes the token options, and no others`() throws {

@@ -18,10 +18,13 @@ final class LiveOptions: Sendable {
     private let values = Guarded(Values())
     private let areScriptsOpen = Atomic(false)
     private let isEvicting = Atomic(false)
+    private let isRedirecting = Atomic(false)
 
     var current: Configuration { values.withLock { $0.configuration } }
     var everybodyRunsScripts: Bool { areScriptsOpen.load(ordering: .relaxed) }
     var evicts: Bool { isEvicting.load(ordering: .relaxed) }
+    /// `--resp-cluster redirect`.
+    var redirects: Bool { isRedirecting.load(ordering: .relaxed) }
 
     func signup(isLocalMode: Bool) -> Signup {
         switch values.withLock({ $0.configuration.signup }) {
@@ -52,6 +55,7 @@ final class LiveOptions: Sendable {
     private func enforce(_ configuration: Configuration, _ registry: TableRegistry) {
         let isOpen = configuration.scripts == .everyone && ScriptMachine.timerRefusal == nil
         areScriptsOpen.store(isOpen, ordering: .relaxed)
+        isRedirecting.store(configuration.respCluster == .redirect, ordering: .relaxed)
         let evicts = configuration.eviction == .lru
         let isNew = isEvicting.exchange(evicts, ordering: .relaxed) != evicts
         registry.inherit(Self.inheritedRules(configuration), notifiesAnyway: isNew)

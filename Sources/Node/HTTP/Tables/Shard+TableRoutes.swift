@@ -1,5 +1,6 @@
 import Accounts
 import HTTPAPI
+import Replication
 import Storage
 import Keyspace
 import Wire
@@ -63,7 +64,7 @@ extension Shard {
         switch unsafe TableSettingsBody.parse(request.body) {
         case .refused(let refusal):
             replyError(line, shape, .badRequest, unsafe refusal.sentence(in: request.body))
-        case .settings(let settings):
+        case .settings(var settings):
             guard let table = unsafe store.table(path.table, adding: true) else {
                 return replyError(line, shape, .insufficientStorage, .tooManyTables)
             }
@@ -71,6 +72,12 @@ extension Shard {
                 return replyError(
                     line, shape, .conflict,
                     "The write rule of files is owner: a token's write list opens other folders")
+            }
+            if settings.spread == store.spreadRule(of: table) { settings.spread = nil }
+            // A member of an earlier version would ignore all rules that come with this one.
+            if settings.spread != nil, peers.exchange.mayHaveOldMembers {
+                return replyError(
+                    line, shape, .conflict, "spread cannot change, because \(Self.oldMembers)")
             }
             storeSettings(line, shape, table, settings)
         }
@@ -100,7 +107,8 @@ extension Shard {
         unsafe TableSettingsBody.write(
             store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0),
             rules: store.tables[table].rules,
-            consistency: store.consistency(of: table), into: &writer)
+            consistency: store.consistency(of: table), spread: store.spreadRule(of: table),
+            into: &writer)
         unsafe replyJSON(line, shape, UnsafeRawBufferPointer(writer.written))
     }
 }

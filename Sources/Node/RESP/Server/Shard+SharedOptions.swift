@@ -9,14 +9,18 @@ import Wire
 /// A new value for an option. It is plain data, because it waits among the pending replies.
 struct OptionChange {
     let option: SharedOption
-    let choice: UInt8
+    let code: UInt32
 
-    var value: String { option.choices[Int(choice)] }
+    var value: String { option.value(ofCode: code) }
 }
 
 /// CONFIG SET for cluster-wide options. Like a change of a table's rule, it needs a majority. The
 /// reply waits for the disk and for all live members.
 extension Shard {
+    static var oldMembers: StaticString {
+        "not every member is known to run this version: update and start each one first"
+    }
+
     /// The option change that a CONFIG SET asks for; nil unless the command sets exactly one shared
     /// option to a valid value.
     @inline(never)
@@ -27,14 +31,19 @@ extension Shard {
         let name = unsafe String(decoding: words[2], as: UTF8.self).lowercased()
         guard let option = SharedOption(rawValue: name) else { return nil }
         let value = unsafe String(decoding: words[3], as: UTF8.self).lowercased()
-        if wouldEvictStrong(option, value) { return nil }
-        return option.choices.firstIndex(of: value).map {
-            OptionChange(option: option, choice: UInt8($0))
-        }
+        if wouldEvictStrong(option, value) || awaitsUpdates(option, value) { return nil }
+        return option.code(of: value).map { OptionChange(option: option, code: $0) }
     }
 
     private func wouldEvictStrong(_ option: SharedOption, _ value: String) -> Bool {
         store.limits.isStrongByDefault && option == .eviction && value.lowercased() == "lru"
+    }
+
+    /// A member of an earlier version would not store the option.
+    private func awaitsUpdates(_ option: SharedOption, _ value: String) -> Bool {
+        let isNew = [.replicas, .healAfter, .respCluster].contains(option)
+        return unsafe isNew && value != state.pointee.options.current[option]
+            && peers.exchange.mayHaveOldMembers
     }
 
     /// Why a CONFIG SET that did not reach `changeOption` cannot set this value.
@@ -48,10 +57,10 @@ extension Shard {
         guard option.canChange else {
             return "a node reads it at its start: restart each node once with all --token-* flags"
         }
-        guard option.choices.contains(value.lowercased()) else {
-            return "argument(s) must be one of the following: "
-                + option.choices.joined(separator: ", ")
+        guard option.code(of: value.lowercased()) != nil else {
+            return "argument(s) must be \(option.expects)"
         }
+        if awaitsUpdates(option, value) { return "\(Self.oldMembers)" }
         return isLoading
             ? "the node is loading: try again"
             : "set it with a command of its own, outside MULTI and SUBSCRIBE"
