@@ -19,12 +19,15 @@ extension Shard {
                 !hasLocks || !mustWait(key.hash),
                 store.hasJournalRoom(changes: 2, valueBytes: bytes.count)
             else { return }
-            if drops {
-                record.kind = .evicted
-            } else if seen >= record.stamp {
-                store.keyspace.forget(key, upTo: seen)
+            guard drops else {
+                if seen >= record.stamp { store.keyspace.forget(key, upTo: seen) }
+                return merge(record)
             }
+            // An eviction leaves no tombstone. This one must not reach the other nodes.
+            record.kind = .evicted
+            store.outbox.isSharing = false
             merge(record)
+            store.outbox.isSharing = true
         }
     }
 
