@@ -9,6 +9,12 @@ public import Synchronization
 ///
 /// A standalone node has an empty exchange: each shard checks only one flag per turn.
 @safe public final class ClusterExchange: @unchecked Sendable {
+    public enum FlowNews: Sendable {
+        case packets([FlowPacket], from: Origin)
+        /// See `FlowLinks.Output.broke`.
+        case broke(Origin, generation: UInt64)
+    }
+
     public enum ForShard: Sendable {
         /// Start to replicate changes, with stamps of this origin that are greater than `after`.
         /// `isNew`: the first full copy has not arrived yet, so clients must wait.
@@ -42,6 +48,8 @@ public import Synchronization
         case block(WriteBlock?)
         /// There is work for the hooks. Sent to shard 0, by any thread. It overtakes the other parcels.
         case hooks
+        /// It overtakes the other parcels.
+        case flows(FlowNews)
         /// See `WriteLease.Output.overtaken`.
         case overtaken
         /// A member was last heard at this time of day, or is heard again.
@@ -81,6 +89,7 @@ public import Synchronization
         case asked(JoinCall, body: [UInt8])
         case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
         case message(TopicMessage)
+        case flows([FlowPacket], to: Origin, generation: UInt64)
         case passed(number: UInt64)
         case failed(number: UInt64)
         case wantHome(anew: Bool)
@@ -212,6 +221,13 @@ public import Synchronization
         for shard in shardWakers.indices where shard != sender {
             mergingBytes.add(message.byteCount, ordering: .relaxed)
             send(.message(message), to: shard)
+        }
+    }
+
+    /// Gives each shard the packets of its flows.
+    public func deliver(_ packets: [FlowPacket], from peer: Origin) {
+        for (shard, own) in Dictionary(grouping: packets, by: { Int($0.shard) % shardCount }) {
+            send(.flows(.packets(own, from: peer)), to: shard)
         }
     }
 

@@ -19,6 +19,8 @@ extension ClusterThread {
         case .message(let subject, let payload, let replyTo):
             if subject.hasPrefix("l.") {
                 receiveLive(payload)
+            } else if subject.hasPrefix("f.") {
+                receiveFlows(payload)
             } else if subject.hasPrefix("h.") {
                 receiveMessage(payload)
             } else if subject.hasPrefix("c.") {

@@ -34,8 +34,8 @@ struct ClusterSettings: Sendable {
 
 /// The extra thread of a cluster node. It owns the replica, the engine and the engine link.
 ///
-/// It sends the shards' changes to other nodes and passes remote changes to the shards. Client
-/// requests do not pass through it.
+/// It sends the shards' changes to other nodes and passes remote changes to the shards. Only
+/// requests for keys that this node does not hold pass through it.
 final class ClusterThread {
     var settings: ClusterSettings
     let exchange: ClusterExchange
@@ -134,6 +134,7 @@ final class ClusterThread {
     var queries: [UInt64: PeerQuery] = [:]
 
     var strong = StrongLog()
+    var flows = FlowLinks(0, silenceMs: 0, firstNumber: 0)
 
     // Changes of membership.
     var regrouping: Regrouping?
@@ -245,6 +246,7 @@ final class ClusterThread {
         let file = journal.next
         guard beginEpoch() else { return }
         beginStrong()
+        beginFlows()
         members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)
         for origin in file.membership.origins { members.add(origin, at: nil) }
         unread = Set(others)
@@ -304,6 +306,7 @@ final class ClusterThread {
             link.subscribe("c.*")
             link.subscribe("n.\(file.origin)")
             link.subscribe("h.\(file.origin)")
+            link.subscribe("f.\(file.origin)")
             link.subscribe("r.*")
             link.subscribe("a.\(file.origin)")
             inbox = link.newInbox()
@@ -378,6 +381,7 @@ final class ClusterThread {
             if syncing == nil, nowMs >= nextSyncMs { beginSync() }
             provideStreams()
         }
+        tendFlows()
         sendHealth()
         tendHome()
         tendReceipts()
@@ -449,6 +453,8 @@ final class ClusterThread {
         case .walked(let number, let entries, let isEnd):
             if replica != nil { walked(number, entries, isEnd: isEnd) }
         case .asked(let call, let body): receiveJoin(call, body)
+        case .flows(let packets, let peer, let generation):
+            flows.send(packets, to: peer, generation: generation, at: nowMs)
         case .passed(let number): passed(number)
         case .failed(let number): barriers[number] = nil
         case .wantHome(let anew): home.want(anew: anew, at: nowMs)

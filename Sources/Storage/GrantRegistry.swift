@@ -66,8 +66,13 @@ public final class GrantRegistry: Sendable {
         number(of: grants, endsAtS: 0, keys: 1, nowS: nowS)
     }
 
-    public func release(_ number: GrantsNumber) {
-        known.withLock { $0.lists[number]?.keyCount -= 1 }
+    public func release(_ number: GrantsNumber, notBeforeS: UInt64 = 0) {
+        known.withLock { known in
+            guard var kept = known.lists[number] else { return }
+            kept.keyCount -= 1
+            kept.endsAtS = max(kept.endsAtS, notBeforeS)
+            known.lists[number] = kept
+        }
     }
 
     private static func sweep(_ known: inout Known, nowS: UInt64) {
@@ -79,7 +84,7 @@ public final class GrantRegistry: Sendable {
         known.sweepAtCount = max(1024, 2 * known.lists.count)
     }
 
-    fileprivate func list(_ number: GrantsNumber) -> [UInt8]? {
+    public func list(_ number: GrantsNumber) -> [UInt8]? {
         known.withLock { $0.lists[number]?.grants.bytes }
     }
 }

@@ -1,3 +1,4 @@
+import Buffers
 import Replication
 import Storage
 import Cluster
@@ -72,7 +73,10 @@ import Keyspace
     var walks: [UInt64: Walk] = [:]
     var accounts: [[UInt8]] = []
 
-    init(_ exchange: ClusterExchange) {
+    let flows: FlowTable
+
+    init(_ exchange: ClusterExchange, countedIn clientMemory: ClientMemory) {
+        flows = FlowTable(countedIn: clientMemory)
         self.exchange = exchange
         isNew = exchange.startsNew
         if exchange.startsAs > 0 { leaseWaiters.block = .starting }

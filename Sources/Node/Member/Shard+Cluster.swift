@@ -50,10 +50,13 @@ extension Shard {
                     setBlock(block)
                 } else if case .hooks = parcel {
                     tendHooks()
+                } else if case .flows(let news) = parcel {
+                    peers.flows.incoming.append(news)
                 } else {
                     peers.parcels.append(parcel)
                 }
             }
+            if !peers.flows.incoming.isEmpty { receiveFlows() }
         }
         // Messages from the cluster thread wait until the shard has loaded its own files.
         guard !peers.parcels.isEmpty, unsafe store.journal != nil,
@@ -108,7 +111,7 @@ extension Shard {
         case .home(let hasMajority, let stamp):
             store.keyspace.restore(stamp)
             resumeAtHome(hasMajority: hasMajority)
-        case .block, .hooks: break
+        case .block, .flows, .hooks: break
         case .overtaken: withholdConfirmations()
         case .silent(let origin, let sinceMs): peers.absences[origin] = sinceMs ... .max
         case .returned(let origin, let atMs):

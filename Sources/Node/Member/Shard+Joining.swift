@@ -68,6 +68,7 @@ extension Shard {
         peers.syncs = []
         peers.walks = [:]
         giveUpStrongRequests()
+        breakFlows(with: nil)
         let leaseWaiters = peers.leaseWaiters
         peers.leaseWaiters.barriers = []
         peers.leaseWaiters.receiptSteps = [:]

@@ -45,6 +45,7 @@ extension Shard {
     @inline(never)
     mutating func wakeClusterThread() {
         peers.hasQueued = false
+        flushFlows()
         peers.exchange.wakeThread()
     }
 

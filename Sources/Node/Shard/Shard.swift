@@ -106,7 +106,7 @@ import Wire
         self.transport = transport
         self.mail = mail
         unsafe storePlace = store
-        peers = Peers(start.exchange)
+        peers = unsafe Peers(start.exchange, countedIn: start.state.pointee.clientMemory)
         live = unsafe Live(start, store.pointee.feed)
         accounts = ShardAccounts(start)
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
@@ -173,11 +173,11 @@ import Wire
             publishMailboxes()
             flushDirty()
             if transport.carriers.count > 0 { flushCarriers() }
+            endSubscriptions()
             if peers.hasQueued {
                 transport.driver.submit()
                 wakeClusterThread()
             }
-            endSubscriptions()
             if !store.heldTables.isEmpty { releaseHeldTables() }
             giveMemoryBack()
             publishMetrics()

@@ -2,7 +2,7 @@ import HTTP2
 import Machine
 import TLS
 
-/// The layer between a line and its socket: a TLS session or an HTTP/2 stream.
+/// The layer between a line and its socket: a TLS session, an HTTP/2 stream or a flow.
 ///
 /// The rest of the node sends, pauses and closes every line in the same way, and gets the same
 /// results. Plain lines have no layer, and pay one test for it.
@@ -11,6 +11,8 @@ import TLS
         case secure(TLSSession)
         /// One stream of the HTTP/2 connection on another line.
         case stream(HTTP2Stream, carrier: UInt32)
+        /// The client is connected to another node.
+        case guest(Flow)
     }
 
     let kind: Kind
@@ -61,6 +63,10 @@ extension Transport {
             unsafe stream.send(bytes, count: count)
             awaitFrames(of: carrier)
             return false
+        case .guest(let flow):
+            flow.post(message: unsafe Array(UnsafeBufferPointer(start: bytes, count: count)), tag: 0)
+            awaitFrames(of: line.number)
+            return flow.hasRoom
         }
     }
 
@@ -76,6 +82,7 @@ extension Transport {
         case .stream(let stream, let carrier):
             stream.finishSending()
             awaitFrames(of: carrier)
+        case .guest: awaitFrames(of: line.number)
         }
     }
 
@@ -83,6 +90,7 @@ extension Transport {
         if let layer = unsafe line.layer, case .stream(let stream, _) = unsafe layer.pointee.kind {
             return stream.pause()
         }
+        if let flow = flow(of: line) { return flow.isPaused = true }
         driver.pause(line.number)
     }
 
@@ -92,6 +100,10 @@ extension Transport {
         {
             stream.receive()
             return awaitFrames(of: carrier)
+        }
+        if let flow = flow(of: line) {
+            flow.isPaused = false
+            return awaitFrames(of: line.number)
         }
         driver.receive(line.number)
     }
@@ -106,6 +118,7 @@ extension Transport {
             stream.close()
             return awaitFrames(of: carrier)
         }
+        if flow(of: line) != nil { return awaitFrames(of: line.number) }
         driver.close(line.number)
     }
 
@@ -119,18 +132,27 @@ extension Transport {
     }
 
     /// The socket of a line, for asking the kernel about addresses and buffers. For an HTTP/2
-    /// stream this is its carrier's socket.
+    /// stream this is its carrier's socket, and for a guest -1.
     func fd(of line: Line) -> Int32 {
         if let layer = unsafe line.layer, case .stream(_, let carrier) = unsafe layer.pointee.kind {
             return driver.fd(of: carrier)
         }
-        return driver.fd(of: line.number)
+        return flow(of: line) == nil ? driver.fd(of: line.number) : -1
     }
 
     /// Whether a line has a socket to itself.
     func hasSocket(_ line: Line) -> Bool {
-        if let layer = unsafe line.layer, case .stream = unsafe layer.pointee.kind { return false }
-        return true
+        guard let layer = unsafe line.layer else { return true }
+        if case .secure = unsafe layer.pointee.kind { return true }
+        return false
+    }
+
+    /// The flow of a guest; nil for other lines.
+    @inline(__always)
+    func flow(of line: Line) -> Flow? {
+        guard let layer = unsafe line.layer, case .guest(let flow) = unsafe layer.pointee.kind
+        else { return nil }
+        return flow
     }
 
     // MARK: TLS
@@ -175,8 +197,8 @@ extension Transport {
 
     // MARK: HTTP/2
 
-    /// Queues an HTTP/2 connection that has frames to send or stream events. It is handled before
-    /// the turn ends.
+    /// Queues an HTTP/2 connection that has frames to send or stream events, or a guest. It is
+    /// handled before the turn ends.
     mutating func awaitFrames(of carrier: UInt32) {
         let line = line(carrier)
         guard !line.flags.contains(.awaitsFrames) else { return }

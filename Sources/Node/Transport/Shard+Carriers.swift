@@ -60,6 +60,10 @@ extension Shard {
             turns -= 1
             let line = transport.line(number)
             line.flags.remove(.awaitsFrames)
+            if let flow = transport.flow(of: line) {
+                flushGuest(line, flow)
+                continue
+            }
             guard line.state == .open, case .http2(let session) = line.session else { continue }
             produceFrames(line, session)
             flush(line)

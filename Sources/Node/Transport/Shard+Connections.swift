@@ -70,21 +70,22 @@ extension Shard {
         return settings.listenerIsLoopback
     }
 
-    /// A slot for a new connection on the socket `fd`, or nil. An HTTP/2 stream has a `carrier`. A
-    /// connection over the node's limit is still accepted while there are slots for such
+    /// A slot for a new connection on the socket `fd`, or nil. An HTTP/2 stream has a `carrier`, and
+    /// a guest has the `fd` -1. A connection over the node's limit is still accepted while there are slots for such
     /// connections, so that it gets an error message.
     mutating func admit(on fd: Int32, carrier: Line? = nil) -> Line? {
         guard !acceptsNoMoreRequests, let line = transport.takeSlot() else { return turnAway() }
         // A refused connection does not count. Otherwise clients that reconnect again and again
         // would keep everybody out, even once there is room.
+        let hasSocket = carrier == nil && fd >= 0
         let isOver =
             carrier?.flags.contains(.refused) == true
-            || !countConnection(line, on: fd, isStream: carrier != nil)
+            || !countConnection(line, on: fd, isStream: !hasSocket)
         if isOver, transport.refusedCount >= settings.refusalsMax {
             transport.giveSlot(line)
             return turnAway()
         }
-        if carrier == nil { transport.openCount += 1 }
+        if hasSocket { transport.openCount += 1 }
         // The slot may still be in a queue from its previous connection, so those flags are kept.
         let listed = line.flags.intersection([.runnable, .dirty, .corked, .awaitsFrames])
         line.open(listed)
@@ -95,7 +96,7 @@ extension Shard {
             metrics.counters.connectionsRefused &+= 1
             line.flags.insert(.refused)
             line.deadlineMs = turn.nowMs + ShardSettings.refusedMs
-        } else if carrier == nil {
+        } else if hasSocket {
             metrics.counters.connectionsAccepted &+= 1
         }
         line.timerMs = line.deadlineMs

@@ -1,0 +1,94 @@
+/// One step of a flow: an ordered, two-way sequence of messages between shards of two nodes.
+public struct FlowPacket: Equatable, Sendable {
+    public enum Kind: UInt8, Sendable {
+        /// `value` says what the flow is for.
+        case open
+        /// A part of a long message. The last part is a `message`, whose `value` is its tag.
+        case piece, message
+        /// The receiver has consumed `value` more bytes.
+        case credit
+        case close
+        /// The receiver ends the flow, and has carried out nothing that it has not answered.
+        case refuse
+    }
+
+    static let headBytes = 20
+
+    public var kind: Kind
+    /// The number that the opener gave the flow.
+    public var flow: UInt64
+    public var isFromOpener: Bool
+    /// The receiving node takes this modulo its number of shards.
+    public var shard: UInt16
+    public var value: UInt32
+    public var bytes: [UInt8]
+
+    public init(
+        _ kind: Kind, flow: UInt64, isFromOpener: Bool, shard: UInt16, value: UInt32 = 0,
+        bytes: [UInt8] = []
+    ) {
+        (self.kind, self.flow, self.isFromOpener) = (kind, flow, isFromOpener)
+        (self.shard, self.value, self.bytes) = (shard, value, bytes)
+    }
+
+    var byteCount: Int { Self.headBytes + bytes.count }
+}
+
+/// The packets that one node sends to another in one turn. Without packets it is a heartbeat.
+public struct FlowBatch: Equatable, Sendable {
+    public var origin: Origin
+    /// The sender's end of the link, and the receiver's end as far as the sender knows it (else 0).
+    var senderEnd: UInt64
+    var receiverEnd: UInt64
+    /// The sender has sent nothing on this link before.
+    var isFirst: Bool
+    var number: UInt64
+    /// The number of the last batch that the sender has received.
+    var received: UInt64
+    public var packets: [FlowPacket]
+}
+
+extension FlowBatch {
+    public var packed: [UInt8] {
+        var packer = Packer()
+        packer.put(Batch.format)
+        packer.put(origin)
+        packer.put(senderEnd)
+        packer.put(receiverEnd)
+        packer.put(isFirst)
+        packer.put(number)
+        packer.put(received)
+        packer.put(UInt32(packets.count))
+        for packet in packets {
+            packer.put(packet.kind.rawValue)
+            packer.put(packet.flow)
+            packer.put(packet.isFromOpener)
+            packer.put(packet.shard)
+            packer.put(packet.value)
+            packer.put(packet.bytes)
+        }
+        return packer.bytes
+    }
+
+    /// nil: the bytes are not a batch that this version understands.
+    public init?(packed bytes: [UInt8]) {
+        var from = Unpacker(bytes)
+        guard from.take(UInt8.self) == Batch.format else { return nil }
+        origin = from.take(Origin.self)
+        senderEnd = from.take(UInt64.self)
+        receiverEnd = from.take(UInt64.self)
+        isFirst = from.takeFlag()
+        number = from.take(UInt64.self)
+        received = from.take(UInt64.self)
+        packets = []
+        for _ in 0..<from.takeCount(bytesMin: FlowPacket.headBytes) {
+            guard let kind = FlowPacket.Kind(rawValue: from.take(UInt8.self)) else { return nil }
+            packets.append(
+                FlowPacket(
+                    kind, flow: from.take(UInt64.self), isFromOpener: from.takeFlag(),
+                    shard: from.take(UInt16.self), value: from.take(UInt32.self),
+                    bytes: from.takeBytes()))
+        }
+        guard from.isWhole, from.left == 0, senderEnd > 0 else { return nil }
+    }
+}

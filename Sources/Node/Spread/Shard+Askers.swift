@@ -1,0 +1,80 @@
+import Accounts
+import Cluster
+import Identity
+import Keyspace
+import Storage
+
+/// Users, topic lists and tables have numbers that only this node knows. These functions pack what
+/// the numbers stand for.
+extension Shard {
+    /// How long a topic list outlives its flow, for the work that is still under way.
+    private static var grantsSparedS: UInt64 { 60 }
+
+    mutating func pack(owner: RecordOwner, into packer: inout Packer) {
+        let id = store.owners.identifier(of: owner.rawValue)
+        packer.put(id.high)
+        packer.put(id.low)
+        packer.put(unsafe Array(store.owners.name(of: owner.rawValue)))
+    }
+
+    mutating func takeOwner(_ from: inout Unpacker) -> RecordOwner? {
+        let id = Identifier(high: from.take(UInt64.self), low: from.take(UInt64.self))
+        let (name, owners) = (from.takeBytes(), store.owners)
+        guard from.isWhole else { return nil }
+        let number = unsafe name.withUnsafeBytes { unsafe owners.number(adding: id, name: $0) }
+        return number.map { RecordOwner(rawValue: $0) }
+    }
+
+    mutating func pack(_ asker: Asker, into packer: inout Packer) {
+        pack(owner: asker.principal, into: &packer)
+        packer.put(asker.rights.rawValue)
+        packer.put(asker.grants != 0)
+        // The list of an expired token is empty, and so opens nothing.
+        if asker.grants != 0 { packer.put(accounts.grants.list(asker.grants) ?? []) }
+    }
+
+    /// nil: the bytes are malformed, or this node has too many users or topic lists.
+    mutating func takeAsker(_ from: inout Unpacker, for flow: Flow) -> Asker? {
+        let principal = takeOwner(&from)
+        let rights = Asker.Rights(rawValue: from.take(UInt32.self))
+        let topics = from.takeFlag() ? Grants(packed: from.takeBytes()) : nil
+        guard let principal, from.isWhole else { return nil }
+        guard let topics else { return Asker(principal, rights) }
+        let registry = accounts.grants
+        guard let grants = registry.number(keeping: topics, nowS: UInt64(turn.wallMs / 1000))
+        else { return nil }
+        if !flow.grants.insert(grants).inserted { registry.release(grants) }
+        return Asker(principal, rights, grants: grants)
+    }
+
+    mutating func releaseGrants(of flow: Flow) {
+        for grants in flow.grants {
+            let endS = UInt64(turn.wallMs / 1000) + Self.grantsSparedS
+            accounts.grants.release(grants, notBeforeS: endS)
+        }
+        flow.grants = []
+    }
+
+    mutating func pack(table: TableNumber, into packer: inout Packer) {
+        packer.put(store.space(of: table).rawValue)
+        packer.put(unsafe Array(store.tableName(table)))
+    }
+
+    /// nil: this node has no such table, or cannot add it.
+    mutating func takeTable(_ from: inout Unpacker, adding: Bool) -> TableNumber? {
+        let (space, name) = (Space(rawValue: from.take(UInt64.self)), from.takeBytes())
+        return from.isWhole ? table(name, in: space, adding: adding) : nil
+    }
+
+    mutating func table(_ name: [UInt8], in space: Space, adding: Bool) -> TableNumber? {
+        unsafe name.withUnsafeBytes { name in
+            if let known = unsafe store.tables.number(of: name, in: space),
+                !store.tables[known].isAwaited
+            {
+                return known
+            }
+            return unsafe store.registry.number(
+                of: name, in: space, adding: adding, updating: &store.tables)
+        }
+    }
+}

@@ -1,0 +1,47 @@
+import Machine
+import Synchronization
+
+/// A guest is a line without a socket. It serves a client of another node, and a flow carries its
+/// input and output.
+extension Shard {
+    /// The caller sets the line's session. nil: the node has no room, or is stopping.
+    mutating func admitGuest(on flow: Flow) -> Line? {
+        guard !acceptsNoMoreRequests else { return nil }
+        unsafe state.pointee.shardConnections[number].add(1, ordering: .relaxed)
+        guard let line = admit(on: -1) else { return nil }
+        let layer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
+        unsafe layer.initialize(to: Layer(.guest(flow)))
+        unsafe line.layer = unsafe layer
+        guard !line.flags.contains(.refused) else {
+            close(line)
+            return nil
+        }
+        line.flags.insert(.otherUser)
+        flow.handler = { shard, _, event in shard.guest(line, takes: event) }
+        return line
+    }
+
+    /// The flow ends before the line's slot is freed, so its handler may keep the line.
+    mutating func guest(_ line: Line, takes event: FlowEvent) {
+        switch event {
+        case .message(let bytes, _): feed(guest: line, bytes)
+        case .room: if line.flags.contains(.sendInFlight) { sent(line, result: 0) }
+        case .ended: close(line)
+        }
+    }
+
+    mutating func feed(guest line: Line, _ bytes: [UInt8]) {
+        unsafe bytes.withUnsafeBufferPointer { buffer in
+            guard let start = buffer.baseAddress, buffer.count > 0 else { return }
+            unsafe received(line, UnsafeMutablePointer(mutating: start), count: buffer.count)
+        }
+    }
+
+    /// Does for a guest what the driver does for a socket, at the end of a turn.
+    mutating func flushGuest(_ line: Line, _ flow: Flow) {
+        flushFlowsLater()
+        guard line.state != .open else { return }
+        close(flow)
+        if line.state == .closing { closed(line) } else { close(line) }
+    }
+}

@@ -1,0 +1,39 @@
+import Cluster
+import Engine
+import Keyspace
+import Machine
+
+/// Carries the packets of flows between the shards and the engine. `FlowLinks` has the rules.
+extension ClusterThread {
+    func beginFlows() {
+        // A busy link is given longer than a member, whose death breaks the link anyway.
+        flows = FlowLinks(
+            journal.next.origin, silenceMs: 2 * settings.silenceMaxMs,
+            firstNumber: Clock.monotonicNs())
+    }
+
+    func receiveFlows(_ payload: [UInt8]) {
+        guard let batch = FlowBatch(packed: payload), journal.next.membership[batch.origin] != nil
+        else { return }
+        noteAlive(batch.origin)
+        carryOut(flows: flows.receive(batch, at: nowMs))
+    }
+
+    func tendFlows() {
+        let outputs = flows.tick(at: nowMs) {
+            nowMs < doubtUntilMs || members.isAlive($0, at: nowMs)
+        }
+        carryOut(flows: outputs)
+    }
+
+    private func carryOut(flows outputs: [FlowLinks.Output]) {
+        for output in outputs {
+            switch output {
+            case .send(let batch, let peer): link?.publish("f.\(peer)", batch.packed)
+            case .deliver(let packets, let peer): exchange.deliver(packets, from: peer)
+            case .broke(let peer, let generation):
+                exchange.sendAll(.flows(.broke(peer, generation: generation)))
+            }
+        }
+    }
+}
