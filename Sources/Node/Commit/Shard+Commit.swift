@@ -40,6 +40,7 @@ extension Shard {
     /// the write was made. On other shards the reply becomes an error.
     private mutating func withholdTurn() {
         closeRevealed()
+        withholdFlows()
         for place in unsafe mail.revealingAnswers.indices {
             unsafe withholdAnswer(mail.revealingAnswers[place])
         }

@@ -152,6 +152,23 @@ extension Shard {
         for flow in flows where flow.isOpen { handle(.ended(.broken), of: flow) }
     }
 
+    /// The journal did not take this turn's writes, so no message may confirm them.
+    mutating func withholdFlows() {
+        let table = peers.flows
+        for (peer, packets) in table.outgoing {
+            table.outgoing[peer] = packets.map { packet in
+                var packet = packet
+                if packet.kind == .message { (packet.kind, packet.bytes) = (.close, []) }
+                return packet
+            }
+            for packet in packets where packet.kind == .message {
+                let name = Flow.Name(peer: peer, number: packet.flow, isOpener: packet.isFromOpener)
+                guard let flow = table.open[name] else { continue }
+                runLater(on: number) { if flow.isOpen { $0.handle(.ended(.broken), of: flow) } }
+            }
+        }
+    }
+
     private mutating func receive(_ packet: FlowPacket, from peer: Origin) {
         let name = Flow.Name(peer: peer, number: packet.flow, isOpener: !packet.isFromOpener)
         if let flow = peers.flows.open[name] {

@@ -1,11 +1,13 @@
 import Accounts
 import Identity
 import Machine
+import Storage
 
 /// Identifies who sends a request, and limits how many requests they may send.
 @safe struct ShardAccounts: ~Copyable {
     var authenticator: TokenAuthenticator
     let keyRing: KeyRing
+    let grants: GrantRegistry
     let usage: UsageCounters
     /// Set with `DATABASE_URL`. Accounts, API keys and usage then go to the database instead of the
     /// node's own tables.
@@ -30,6 +32,7 @@ import Machine
     init(_ start: ShardStart) {
         authenticator = TokenAuthenticator(start.accounts)
         keyRing = start.accounts.shared.keys
+        grants = start.accounts.shared.grants
         usage = start.usage
         database = start.database
         trustedProxies = start.accounts.trustedProxies
