@@ -36,7 +36,8 @@ public struct FlowLinks: Sendable {
 
         mutating func batch(from origin: Origin) -> FlowBatch {
             var (packets, bytes) = ([FlowPacket](), 0)
-            while bytes < batchBytesMax, inFlightBytes < windowBytes, let packet = queue.popFirst() {
+            while bytes < batchBytesMax, inFlightBytes < windowBytes, let packet = queue.popFirst()
+            {
                 packets.append(packet)
                 bytes += packet.byteCount
             }

@@ -178,7 +178,8 @@ extension Shard {
         } else if packet.kind == .open, packet.isFromOpener {
             let flow = Flow(name, toShard: UInt16(packet.flow >> 48), in: peers.flows)
             let isStopping = acceptsNoMoreRequests && peer != store.outbox.origin
-            guard !isLoading, !isStopping, let kind = FlowKind(rawValue: UInt8(clamping: packet.value))
+            guard !isLoading, !isStopping,
+                let kind = FlowKind(rawValue: UInt8(clamping: packet.value))
             else { return refuse(flow) }
             flow.handler = { shard, flow, event in
                 guard case .message(let first, _) = event else { return }

@@ -64,7 +64,8 @@ extension Transport {
             awaitFrames(of: carrier)
             return false
         case .guest(let flow):
-            flow.post(message: unsafe Array(UnsafeBufferPointer(start: bytes, count: count)), tag: 0)
+            flow.post(
+                message: unsafe Array(UnsafeBufferPointer(start: bytes, count: count)), tag: 0)
             awaitFrames(of: line.number)
             return flow.hasRoom
         }
