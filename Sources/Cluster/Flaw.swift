@@ -28,6 +28,8 @@ public enum Flaw: String, CaseIterable, Sendable {
     /// A subject is trimmed up to the messages that all members have applied, even if they have not
     /// synced them.
     case trimmedUnsynced = "trimmed-unsynced"
+    /// A passed write that got no answer goes to the next holder.
+    case writePassedTwice = "write-passed-twice"
     /// A node becomes the home without a majority.
     case minorityDecides = "minority-decides"
     /// A node becomes the home while the lease of a silent one still lasts.

@@ -64,6 +64,11 @@ public import Wire
         return unsafe UnsafeRawBufferPointer(rebasing: bytes[Int(range.start)..<Int(range.end)])
     }
 
+    /// The request line and the fields.
+    public var headBytes: UnsafeRawBufferPointer {
+        unsafe UnsafeRawBufferPointer(rebasing: bytes[..<Int(head.pointee.headByteCount)])
+    }
+
     /// Path and query, as the client sent them.
     @inlinable
     public var rawTarget: UnsafeRawBufferPointer {

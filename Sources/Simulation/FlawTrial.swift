@@ -12,6 +12,7 @@ extension Flaw {
         case .answeredEarly, .readsOwnState, .unknownTakenForRefused, .ownMessageNotKnown,
             .trimmedUnsynced:
             _ = try StrongTrial.run(seed: seed, flaw: flaw)
+        case .writePassedTwice: _ = try PassTrial.run(seed: seed, flaw: flaw)
         case .minorityDecides, .leaseIgnored, .absentChangesIgnored, .formerStampsIgnored,
             .overtakenIgnored:
             _ = try HomeTrial.run(seed: seed, flaw: flaw)

@@ -20,6 +20,9 @@ enum HTTPConversation: Conversation {
         } else if line.flags.contains(.awaitsLoading) {
             shard.setDeadline(line, .idle, after: ShardSettings.loadingWaitMs)
         } else if line.phase == .streaming {
+            if case .relay = line.stream, line.flags.contains(.peerEnded) {
+                shard.endLiveRelay(line)
+            }
             // The client waits for the node here, so pipelined requests get no header deadline.
             let waitMs =
                 shard.owesListHead(line)
@@ -43,6 +46,7 @@ enum HTTPConversation: Conversation {
             // A backup's client waits for a snapshot, however long that takes.
             if case .backup = line.stream { return rest(line, in: &shard) }
             if case .file = line.stream { return rest(line, in: &shard) }
+            if case .relay = line.stream { return rest(line, in: &shard) }
             shard.close(line)
         case .send, .linger: shard.close(line)
         case .head:
@@ -68,6 +72,8 @@ enum HTTPConversation: Conversation {
     static func drain(_ line: Line, in shard: inout Shard) {
         if case .events = line.stream {
             shard.endStream(line, goesAway: true)
+        } else if case .relay = line.stream {
+            shard.endLiveRelay(line)
         } else {
             shard.closeIfIdle(line)
         }
@@ -76,5 +82,6 @@ enum HTTPConversation: Conversation {
     static func close(_ line: Line, in shard: inout Shard) {
         shard.dropArriving(line)
         shard.dropFile(line)
+        if case .relay = line.stream { shard.dropRelay(line) }
     }
 }

@@ -29,7 +29,7 @@ extension Shard {
     ) -> Int {
         guard line.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS, .logsRefusals]),
             !acceptsNoMoreRequests, !isLoading, !hasLocks,
-            !(store.isInCluster && store.limits.isStrongByDefault)
+            !(store.isInCluster && (store.limits.isStrongByDefault || store.share != nil))
         else { return 0 }
         let reads = unsafe http.aheadReads
         let asked = unsafe parseOwnReads(line, bytes, count: count)

@@ -190,17 +190,46 @@ extension Shard {
         let table = unsafe name.withUnsafeBytes {
             unsafe store.registry.number(listenedTo: $0, updating: &store.tables)
         }
-        guard let table else {
-            // A table that nobody has written to has the inherited rules.
-            let isOpen = store.registry.inherited.reading(asker).admits(isNamed: false)
-            return .done(Outcome(status: .ok, body: .count(isOpen ? others : 0)))
+        if isForeign(LogName(table: name, key: key)) {
+            passCount(KeyName(table: name, key: key), table, asker, adding: others, ticket: ticket)
+            return .pending
         }
+        guard let table else { return .done(countWithoutTable(others, for: asker)) }
         return unsafe key.withUnsafeBytes { key in
             var work = unsafe TableWork(
                 kind: .listeners, asker: asker, table: table,
                 hash: store.keyspace.hashing.hash(table, key), key: key)
             work.subscribersElsewhere = others
-            return submit(work, ticket: { _ in ticket })
+            return submit(work, mayPass: false, ticket: { _ in ticket })
+        }
+    }
+
+    /// A table that nobody has written to has the inherited rules.
+    mutating func countWithoutTable(_ count: Int, for asker: Asker) -> Outcome {
+        let isOpen = store.registry.inherited.reading(asker).admits(isNamed: false)
+        return Outcome(status: .ok, body: .count(isOpen ? count : 0))
+    }
+
+    /// Only a holder knows the record's owner, so it checks whether the client may learn the count.
+    private mutating func passCount(
+        _ name: KeyName, _ table: TableNumber?, _ asker: Asker, adding others: Int, ticket: UInt64
+    ) {
+        let first = number
+        run(on: Slot.shard(ofGroup: name.group, shards: store.shardCount)) { shard in
+            let own = table.map { table in
+                unsafe name.key.withUnsafeBytes { key in
+                    let hash = unsafe shard.store.keyspace.hashing.hash(table, key)
+                    return unsafe shard.store.feed.interest.listeners(of: table, hash, key)
+                }
+            }
+            shard.run(on: first) { shard in
+                unsafe name.key.withUnsafeBytes { key in
+                    var work = unsafe TableWork(
+                        kind: .listeners, form: .total, asker: asker, table: 0, hash: 0, key: key)
+                    work.subscribersElsewhere = others + (own ?? 0)
+                    shard.pass(work, inUnknown: name.table, ticket: ticket)
+                }
+            }
         }
     }
 }

@@ -65,6 +65,8 @@ import Machine
     case option(OptionChange)
     /// A step of a request of the Durable Streams protocol.
     case logStep(Unmanaged<LogStep>)
+    /// Work that another node has passed to this one.
+    case passed(UnsafeMutablePointer<PassedAnswerStep>)
 }
 
 /// One shard's slots for pending replies, in a slab of fixed size. When no slot is free, a

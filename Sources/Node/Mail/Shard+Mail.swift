@@ -503,6 +503,9 @@ extension Shard {
                 mail.pending.give(place)
                 unsafe answer.move()(status, tag, Array(body))
                 unsafe answer.deallocate()
+            case .passed(let step):
+                mail.pending.give(place)
+                unsafe passedWorkAnswered(step, status, tag, head.extras, body)
             case .usage:
                 mail.pending.give(place)
                 usageSaved()

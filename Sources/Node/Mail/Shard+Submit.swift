@@ -17,14 +17,17 @@ extension Shard {
     /// Carries out work on one key, wherever the key lives. HTTP and WebSocket use it; commands of RESP
     /// have `runAnywhere`, and plain reads a short way of their own (`askRead`).
     ///
-    /// `ticket` is called only if the outcome comes later: from another shard, after a transaction that has
+    /// `ticket` is called only if the outcome comes later: from another shard or node, after a transaction that has
     /// locked the key, once there is memory for the reply, or once the write is durable. `line` is the
     /// connection of a client that may send conditions.
     @inline(__always)
     mutating func submit(
-        _ work: TableWork, from line: Line? = nil,
+        _ work: TableWork, from line: Line? = nil, mayPass: Bool = true,
         ticket: (inout Shard) -> UInt64
     ) -> Submitted {
+        if store.isInCluster, mayPass, isPassed(work) {
+            return pass(work, from: line, ticket: ticket)
+        }
         if let line, store.isInCluster {
             if work.kind != .get, let refusal = writeRefusal { return .done(refusal) }
             if needsAgreement(work) {

@@ -9,6 +9,7 @@ import Keyspace
 /// The bytes belong to the caller and are valid during the call. For another shard, they are copied
 /// into the message. If they are many, they get memory of their own that the message carries.
 @safe struct TableWork {
+    /// The numbers of kinds and forms travel between nodes.
     enum Kind: UInt8 {
         case get, put, patch, delete
         /// Whether a put would be allowed: the first step of a put of many keys.
@@ -38,6 +39,8 @@ import Keyspace
         case place
         /// The `LogStep` whose address is in `options` does the work, and keeps its result.
         case log
+        /// For `listeners`: `subscribersElsewhere` includes those of this node.
+        case total
     }
 
     var kind: Kind

@@ -74,6 +74,7 @@ import Keyspace
     var accounts: [[UInt8]] = []
 
     let flows: FlowTable
+    let passing = Passing()
 
     init(_ exchange: ClusterExchange, countedIn clientMemory: ClientMemory) {
         flows = FlowTable(countedIn: clientMemory)

@@ -50,11 +50,8 @@ extension Shard {
     /// 0.
     @inline(never)
     mutating func writeToken(_ shape: ReplyShape, into writer: inout ByteWriter) {
-        let stamp =
-            unsafe shape.contains(.agreed)
-            ? peers.exchange.agreedStamp.load(ordering: .acquiring) & ~0xFF
-            : peers.exchange.newestStamp.pointee.load(ordering: .relaxed)
-        HTTPReplyHead.field("X-Needletail-Token", decimal: stamp, into: &writer)
+        let stamp = peers.passing.replyToken ?? writeToken(isAgreed: shape.contains(.agreed))
+        HTTPReplyHead.field("X-Needletail-Token", decimal: stamp.rawValue, into: &writer)
     }
 
     /// Whether the request whose head is parsed has to wait for a write of another node, or was
@@ -62,12 +59,17 @@ extension Shard {
     @inline(never)
     mutating func awaitsWrite(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
         let field = unsafe http.head.pointee.range(.xNeedletailToken)
-        let needsTable = unsafe listsUnknownTable(raw)
-        guard line.flags.remove(.hasWrite) == nil, field != nil || needsTable else { return false }
-        let isHead = unsafe http.head.pointee.method == .head
         let stamp = field.flatMap {
             UInt64(unsafe String(decoding: raw[Int($0.start)..<Int($0.end)], as: UTF8.self))
         }
+        if store.share != nil {
+            // Another node may make the reply to a request about a log, which can't be kept for later.
+            if line.flags.contains(.defersReplies), unsafe isAboutLog(raw) { return true }
+            peers.passing.tokens[line.number] = stamp.map { Stamp(rawValue: $0) }
+        }
+        let needsTable = unsafe listsUnknownTable(raw)
+        guard line.flags.remove(.hasWrite) == nil, field != nil || needsTable else { return false }
+        let isHead = unsafe http.head.pointee.method == .head
         if field != nil, stamp == nil {
             unsafe refuseRequest(
                 line, .badRequest, "X-Needletail-Token takes the value from the reply to a write",
@@ -84,7 +86,7 @@ extension Shard {
             proceed(&self)
             return true
         }
-        askPeers(.writes(upTo: Stamp(rawValue: stamp))) { shard, result in
+        askPeers(subject(ofToken: Stamp(rawValue: stamp))) { shard, result in
             if result != nil { return proceed(&shard) }
             resume(
                 &shard,

@@ -96,7 +96,7 @@ extension Shard {
         let (node, bytesMax) = (ownAddress, Self.connectionBytesMax / store.shardCount)
         for index in transport.lineNumbers where transport.line(index).state == .open {
             let line = transport.line(index)
-            if line.ftp?.passive == index { continue }
+            if line.ftp?.passive == index || transport.flow(of: line) != nil { continue }
             if closing == nil { rows.count += 1 }
             guard rows.text.count < bytesMax else { continue }
             let address = SocketAddress.peer(of: transport.fd(of: line))?.text ?? ""

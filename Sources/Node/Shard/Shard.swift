@@ -361,6 +361,7 @@ import Wire
     /// Stops accepting connections, and ends those on which nothing is in progress.
     private mutating func beginDraining() {
         transport.isDraining = true
+        sayFarewell()
         closeUsage()
         snapshotBeforeEnd()
         if transport.acceptRetryMs != nil {

@@ -7,6 +7,7 @@ import Replication
 enum FlowKind: UInt8 {
     case work = 1
     case http = 2
+    case farewell = 3
 }
 
 enum FlowEvent {

@@ -12,8 +12,9 @@ extension Shard {
     /// Begins to serve a flow whose first message has come.
     private mutating func accept(_ flow: Flow, _ kind: FlowKind, _ first: [UInt8]) {
         switch kind {
-        case .work: refuse(flow)
-        case .http: refuse(flow)
+        case .work: acceptWork(flow, first)
+        case .http: acceptLogRequest(flow, first)
+        case .farewell: noteFarewell(of: flow.peer)
         }
     }
 

@@ -165,6 +165,8 @@ internal import Wire
     case listing(UnsafeMutablePointer<Listing>)
     case backup
     case file(Unmanaged<FileExchange>)
+    /// Another node makes the reply: see `LogRelay`.
+    case relay
     /// Live updates: the number of the stream.
     case events(UInt32)
 }

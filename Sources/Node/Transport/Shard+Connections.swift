@@ -298,7 +298,7 @@ extension Shard {
     }
 
     /// Counts one connection less. When the last one is closed, the drain of all shards can end.
-    private mutating func connectionEnded() {
+    mutating func connectionEnded() {
         unsafe state.pointee.shardConnections[number]
             .subtract(1, ordering: .sequentiallyConsistent)
         if acceptsNoMoreRequests, unsafe state.pointee.isDeserted {

@@ -37,10 +37,17 @@ extension Shard {
         }
     }
 
+    /// Keeps a stopping node from ending, as an open connection does.
+    mutating func keepRunning(forMs: UInt64) {
+        unsafe state.pointee.shardConnections[number].add(1, ordering: .sequentiallyConsistent)
+        after(ms: forMs) { $0.connectionEnded() }
+    }
+
     /// Does for a guest what the driver does for a socket, at the end of a turn.
     mutating func flushGuest(_ line: Line, _ flow: Flow) {
         flushFlowsLater()
         guard line.state != .open else { return }
+        if line.state == .lingering, case .http = line.session { endReply(on: flow) }
         close(flow)
         if line.state == .closing { closed(line) } else { close(line) }
     }

@@ -246,6 +246,7 @@ extension Shard {
         if case .filler = line.stream { produceFiller(line) }
         if case .backup = line.stream { continueBackup(line) }
         if case .file = line.stream { continueFile(line) }
+        if case .relay = line.stream { continueRelay(line) }
     }
 
     mutating func dropSent(_ line: Line) {

@@ -95,6 +95,13 @@ extension Shard {
         unsafe work.ifNoneMatch = unsafe request.ifNoneMatch
         guard let table = unsafe store.table(request.table, for: asker, writes: work.grows)
         else {
+            if !work.grows, case let name = unsafe Array(request.table), isSpread(named: name) {
+                let id = unsafe request.id
+                let submitted = pass(work, inUnknown: name, from: line) {
+                    unsafe $0.ask(line, session, id)
+                }
+                return unsafe answer(line, id, submitted)
+            }
             if !work.grows, unsafe confirmsAbsence(line, session, request) { return }
             return unsafe sendSocketAnswer(
                 line, request.id,
@@ -111,6 +118,12 @@ extension Shard {
             work.kind == .append
             ? submit(work, request.appending, from: line) { unsafe $0.ask(line, session, id) }
             : submit(work, from: isMessage ? nil : line) { unsafe $0.ask(line, session, id) }
+        unsafe answer(line, id, submitted)
+    }
+
+    @inline(__always)
+    private mutating func answer(_ line: Line, _ id: UnsafeRawBufferPointer, _ submitted: Submitted)
+    {
         switch submitted {
         case .done(let outcome):
             if outcome.position > 0 { line.revealedTurn = turn.number }

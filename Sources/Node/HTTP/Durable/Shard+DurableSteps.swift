@@ -25,6 +25,8 @@ final class DurableCall {
     var location: String?
     /// For a live read: the client's network.
     var network: UInt64 = 0
+    /// Under a map: the request's head, from which a holder makes the same call.
+    var head: [UInt8] = []
 
     init(
         _ name: LogName, _ request: DurableRequest, _ credential: Credential,
@@ -75,6 +77,9 @@ extension Shard {
         then: @escaping (inout Shard, Result<Value, DurableReply>) -> Void
     ) {
         guard let line = line(of: call) else { return finish(call, .later(.tooBusy)) }
+        guard !isForeign(name) else {
+            return then(&self, .failure(.later("The log has moved to another node: try again")))
+        }
         guard let table = table(named: name) else { return then(&self, .failure(.noLog)) }
         let result = StepResult<Value>()
         let logStep = LogStep { shard, work, key in

@@ -15,10 +15,18 @@ extension Shard {
     ) {
         let call: DurableCall
         do throws(DurableReply) {
-            call = try admit(line, request, shape, path)
+            let name = unsafe LogName(table: Array(path.table), key: Array(path.key))
+            call = try admit(line, request, shape, name, logCredential(line, request))
         } catch {
             return send(error, on: line, shape)
         }
+        guard store.share != nil, isForeign(call.name) || awaitsOwnWrites(call.name) else {
+            return carryOut(call, request)
+        }
+        unsafe relay(call, line, body: request.body)
+    }
+
+    mutating func carryOut(_ call: DurableCall, _ request: borrowing Request) {
         switch request.method {
         case .put: create(call)
         case .post: unsafe append(call, request.body)
@@ -38,16 +46,20 @@ extension Shard {
         }
     }
 
-    private mutating func admit(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
-    ) throws(DurableReply) -> DurableCall {
+    private mutating func logCredential(_ line: Line, _ request: borrowing Request) -> Credential {
         let writes = request.method != .get && request.method != .head
-        let name = unsafe LogName(table: Array(path.table), key: Array(path.key))
         let scratch = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
         let token = writes ? nil : request.parameter("access_token", scratch: scratch)
-        let credential = unsafe Array((token ?? "").utf8).withUnsafeBytes {
+        return unsafe Array((token ?? "").utf8).withUnsafeBytes {
             unsafe self.credential(line, request, token: token == nil ? nil : $0)
         }
+    }
+
+    mutating func admit(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ name: LogName,
+        _ credential: Credential, makesTable: Bool = true
+    ) throws(DurableReply) -> DurableCall {
+        let writes = request.method != .get && request.method != .head
         if writes, !credential.asker.isSignedIn {
             throw .error(.unauthorized, tokenRefusal(request))
         }
@@ -62,11 +74,14 @@ extension Shard {
             call.retention = options
         }
         // In a cluster another node may know the table, and only the home can tell about the log.
-        if request.method == .put || (writes && store.isInCluster) {
-            guard unsafe store.table(path.table, for: credential.asker, writes: true) != nil else {
-                throw DurableReply(unsafe store.tableRefusal(path.table, credential.asker))
+        if makesTable, request.method == .put || (writes && store.isInCluster) {
+            let refusal = unsafe name.table.withUnsafeBytes { table in
+                unsafe store.table(table, for: credential.asker, writes: true) == nil
+                    ? DurableReply(store.tableRefusal(table, credential.asker)) : nil
             }
+            if let refusal { throw refusal }
         }
+        if store.share != nil { call.head = unsafe Array(request.headBytes) }
         if request.method == .put {
             call.location = request.url(isSecure: transport.isSecure(line))
             call.body = unsafe SharedBytes.make(request.body.count, countedIn: clientMemory) {

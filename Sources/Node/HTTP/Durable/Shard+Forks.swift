@@ -1,9 +1,17 @@
 import Accounts
 import Buffers
+import Cluster
 import HTTPAPI
 import Keyspace
 import Storage
 import Wire
+
+/// A step on another log than the request's own, which other nodes may hold. So its argument and its
+/// result are bytes.
+enum ForkStep: UInt8 {
+    case read = 1
+    case list, look, remove
+}
 
 /// Forks, and the deletion of logs that have some.
 ///
@@ -19,10 +27,55 @@ extension Shard {
     private static var releaseStepsMax: Int { 256 }
     private static var forksSide: [UInt8] { Array("forks".utf8) }
 
+    // MARK: Steps on other logs
+
+    mutating func run(
+        _ kind: ForkStep, _ argument: [UInt8] = [], at name: LogName, _ call: DurableCall,
+        then: @escaping (inout Shard, Result<[UInt8], DurableReply>) -> Void
+    ) {
+        guard !isForeign(name) else { return pass(kind, argument, at: name, call, then: then) }
+        // A look counts as a write, so that a cluster's home answers, which knows the newest forks.
+        unsafe step(
+            call, at: name, writes: kind != .read,
+            run: { (shard, work, key) throws(DurableReply) in
+                var from = Unpacker(argument)
+                return try shard.run(kind, &from, call, work, key)
+            }, then: then)
+    }
+
+    private mutating func run(
+        _ kind: ForkStep, _ from: inout Unpacker, _ call: DurableCall, _ work: TableWork, _ key: Key
+    ) throws(DurableReply) -> [UInt8] {
+        var packer = Packer()
+        let log = store.keyspace.get(key, at: turn.wallMs).flatMap { $0.kind == .log ? $0 : nil }
+        switch kind {
+        case .read:
+            guard let point = call.request.fork else { throw .noLog }
+            let before = from.left > 0 ? Copy(from: &from) : nil
+            try readSlice(call, point, before, work, key).pack(into: &packer)
+        case .list:
+            guard let log, log.created == from.takeStamp() else { break }
+            var forks = forks(of: log)
+            forks.add(call.name)
+            try setSide(Self.forksSide, of: key, to: forks.stored)
+        case .look:
+            guard let log else { throw .noLog }
+            kin(of: log).pack(into: &packer)
+        case .remove: try remove(key, created: from.takeStamp(), if: .deleted)
+        }
+        return packer.bytes
+    }
+
+    private static func packed(_ stamp: Stamp) -> [UInt8] {
+        var packer = Packer()
+        packer.put(stamp)
+        return packer.bytes
+    }
+
     // MARK: Copying
 
     /// How far a fork has come.
-    private struct Copy {
+    fileprivate struct Copy {
         let sourceCreated: Stamp
         let isOwnersFork: Bool
         let type: MediaType
@@ -34,31 +87,57 @@ extension Shard {
         var reached: LogOffset
         /// Nil until the first slice is written.
         var forkCreated: Stamp?
-        var slice: SharedBytes?
-        var part: SharedBytes?
+        var slice: [UInt8] = []
+        var part: [UInt8] = []
         var end = LogOffset.zero
+
+        func pack(into packer: inout Packer) {
+            packer.put(sourceCreated)
+            packer.put(isOwnersFork)
+            packer.put(type.text)
+            switch lifetime {
+            case nil: packer.put(Int64(0))
+            case .sliding(let ms): packer.put(-1 - ms)
+            case .until(let ms): packer.put(max(1, ms))
+            }
+            for offset in [start, through, reached, end] {
+                packer.put(offset.stamp)
+                packer.put(offset.ordinal)
+            }
+            packer.put(Int64(partCount))
+            packer.put(stamps: forkCreated.map { [$0] } ?? [])
+            packer.put(slice)
+            packer.put(part)
+        }
     }
 
     mutating func fork(_ call: DurableCall) { copySlice(call, nil) }
 
     private mutating func copySlice(_ call: DurableCall, _ before: Copy?) {
         guard let point = call.request.fork else { return }
-        unsafe step(call, at: point.source, writes: false) {
-            (shard, work, key) throws(DurableReply) in
-            try shard.readSlice(call, point, before, work, key)
-        } then: { (shard, result: Result<Copy, DurableReply>) in
+        var packer = Packer()
+        before?.pack(into: &packer)
+        run(.read, packer.bytes, at: point.source, call) { shard, result in
             switch result {
             case .failure(let reply): shard.abandonFork(call, before, reply)
-            case .success(let copy): shard.storeSlice(call, point, copy)
+            case .success(let bytes):
+                var from = Unpacker(bytes)
+                shard.storeSlice(call, point, Copy(from: &from))
             }
         }
     }
 
     private mutating func storeSlice(_ call: DurableCall, _ point: ForkPoint, _ copy: Copy) {
-        guard let slice = copy.slice else { return }
+        let held = SharedBytes.make(copy.slice.count, countedIn: clientMemory) {
+            unsafe $0.write(copy.slice.span.bytes)
+        }
+        guard let slice = held else {
+            return abandonFork(call, copy, .later(ErrorText(Outcome.tooMuchHeld)))
+        }
         unsafe step(call, at: call.name, writes: true, bytes: slice.bytes) {
             (shard, work, key) throws(DurableReply) in
-            try shard.writeSlice(call, point, copy, work, key)
+            defer { withExtendedLifetime(slice) {} }
+            return try shard.writeSlice(call, point, copy, work, key)
         } then: { (shard, result: Result<Copy, DurableReply>) in
             switch result {
             case .failure(let reply): shard.abandonFork(call, copy, reply)
@@ -83,19 +162,11 @@ extension Shard {
         let slice = store.copyLog(&cursor, through: copy.through, bytesMax: Self.sliceBytesMax)
         try Self.check(cursor)
         copy.reached = cursor.offset
-        copy.slice = try held(slice)
+        copy.slice = slice
         guard copy.reached == copy.through, copy.partCount > 0 else { return copy }
         guard let entry = store.next(&cursor) else { throw .later("The source has changed") }
-        copy.part = try held(unsafe Array(entry.bytes.prefix(copy.partCount)))
+        copy.part = unsafe Array(entry.bytes.prefix(copy.partCount))
         return copy
-    }
-
-    private mutating func held(_ bytes: [UInt8]) throws(DurableReply) -> SharedBytes {
-        guard
-            let held = SharedBytes.make(
-                bytes.count, countedIn: clientMemory, { unsafe $0.write(bytes.span.bytes) })
-        else { throw .later(ErrorText(Outcome.tooMuchHeld)) }
-        return held
     }
 
     private mutating func plan(
@@ -144,8 +215,8 @@ extension Shard {
         if copy.reached == copy.through, let body = call.body {
             write.marks = 0
             configure(&write, call, copy.lifetime)
-            let skipped = copy.part?.count ?? 0
-            if let part = copy.part { unsafe own += part.bytes }
+            let skipped = copy.part.count
+            own += copy.part
             unsafe own += body.bytes
             places = try unsafe AppendRules.entries(in: body.bytes, copy.type)
                 .map { $0.lowerBound + skipped..<$0.upperBound + skipped }
@@ -157,6 +228,7 @@ extension Shard {
         // One buffer holds the content type, the note and the entries.
         let (type, note) = (Array(copy.type.text.utf8), point.stored)
         var next = copy
+        (next.slice, next.part) = ([], [])
         let joined = own + type + note
         next.end = try unsafe joined.span.withUnsafeBytes { all throws(DurableReply) in
             if record == nil {
@@ -184,14 +256,7 @@ extension Shard {
     private mutating func listFork(_ call: DurableCall, _ point: ForkPoint, _ copy: Copy) {
         let reply = Self.created(call, copy.type, end: copy.end)
         guard copy.isOwnersFork else { return finish(call, reply) }
-        unsafe step(call, at: point.source, writes: true) { (shard, _, key) throws(DurableReply) in
-            guard let record = shard.store.keyspace.get(key, at: shard.turn.wallMs),
-                record.kind == .log, record.created == copy.sourceCreated
-            else { return }
-            var forks = shard.forks(of: record)
-            forks.add(call.name)
-            try shard.setSide(Self.forksSide, of: key, to: forks.stored)
-        } then: { (shard, _: Result<Void, DurableReply>) in
+        run(.list, Self.packed(copy.sourceCreated), at: point.source, call) { shard, _ in
             shard.finish(call, reply)
         }
     }
@@ -203,11 +268,19 @@ extension Shard {
     // MARK: Deleting
 
     /// What a deletion needs to know of a log.
-    private struct Kin {
+    fileprivate struct Kin {
         let created: Stamp
         let isDeleted: Bool
         let source: LogName?
         let forks: [LogName]
+
+        func pack(into packer: inout Packer) {
+            packer.put(created)
+            packer.put(isDeleted)
+            packer.put(source?.stored ?? [])
+            packer.put(UInt32(forks.count))
+            for fork in forks { packer.put(fork.stored) }
+        }
     }
 
     private mutating func kin(of record: Record) -> Kin {
@@ -299,14 +372,11 @@ extension Shard {
                 shard.release(name, kin, forks: forks.dropFirst(), call, then: then)
             }
         }
-        unsafe step(call, at: name, writes: true) { (shard, _, key) throws(DurableReply) in
-            try shard.remove(key, created: kin.created, if: .deleted)
-        } then: { (shard, result: Result<Void, DurableReply>) in
+        run(.remove, Self.packed(kin.created), at: name, call) { shard, result in
             then(&shard, (try? result.get()) != nil)
         }
     }
 
-    /// It counts as a write, so that a cluster's home answers, which knows the newest forks.
     private mutating func look(
         at name: LogName, _ call: DurableCall,
         then: @escaping (inout Shard, Result<Kin?, DurableReply>) -> Void
@@ -314,12 +384,37 @@ extension Shard {
         guard call.stepCount < Self.releaseStepsMax else {
             return then(&self, .failure(.later(.tooBusy)))
         }
-        guard table(named: name) != nil else { return then(&self, .success(nil)) }
-        unsafe step(
-            call, at: name, writes: true,
-            run: { (shard, _, key) throws(DurableReply) -> Kin? in
-                let record = shard.store.keyspace.get(key, at: shard.turn.wallMs)
-                return record.flatMap { $0.kind == .log ? shard.kin(of: $0) : nil }
-            }, then: then)
+        run(.look, at: name, call) { shard, result in
+            if case .failure(let reply) = result, reply.status == .notFound {
+                return then(&shard, .success(nil))
+            }
+            then(&shard, result.map { Kin(packed: $0) })
+        }
+    }
+}
+
+extension Shard.Copy {
+    fileprivate init(from: inout Unpacker) {
+        (sourceCreated, isOwnersFork) = (from.takeStamp(), from.takeFlag())
+        type = MediaType(from.takeBytes())
+        let ms = from.take(Int64.self)
+        lifetime = ms == 0 ? nil : ms < 0 ? .sliding(ms: -1 - ms) : .until(ms: ms)
+        let offsets = (0..<4).map { _ in
+            LogOffset(stamp: from.takeStamp(), ordinal: from.take(UInt32.self))
+        }
+        (start, through, reached, end) = (offsets[0], offsets[1], offsets[2], offsets[3])
+        (partCount, forkCreated) = (Int(from.take(Int64.self)), from.takeStamps().first)
+        (slice, part) = (from.takeBytes(), from.takeBytes())
+    }
+}
+
+extension Shard.Kin {
+    fileprivate init(packed bytes: [UInt8]) {
+        var from = Unpacker(bytes)
+        (created, isDeleted) = (from.takeStamp(), from.takeFlag())
+        source = LogName(stored: from.takeBytes()[...])
+        forks = (0..<from.takeCount(bytesMin: 4)).compactMap { _ in
+            LogName(stored: from.takeBytes()[...])
+        }
     }
 }

@@ -45,6 +45,10 @@ import Wire
     var answer = LongText()
     /// The bytes counted in `ClientMemory`: the body, and the reply's own text.
     var heldBytes: Int
+    /// The name of a spread table that this node does not know. `work.table` is then not set.
+    var unknownTable: [UInt8]? = nil
+    /// The client's `X-Needletail-Token`, for the holders.
+    var token: Stamp? = nil
 }
 
 /// `POST /{t}/keys`, `POST /{t}/store` and `POST /`.
@@ -74,12 +78,14 @@ extension Shard {
         }
         work.consistency = consistency
         work.needsSync = consistency == .strong && kind == .store
-        guard let table = unsafe store.table(name, for: work.asker, writes: kind == .store) else {
+        let table = unsafe store.table(name, for: work.asker, writes: kind == .store)
+        let unknownTable = table == nil && kind == .read ? unsafe Array(name) : nil
+        guard table != nil || unknownTable.map({ isSpread(named: $0) }) == true else {
             return unsafe kind == .store
                 ? replyOutcome(line, shape, store.tableRefusal(name, work.asker))
                 : replyError(line, shape, .notFound, .noSuchTable)
         }
-        work.table = table
+        work.table = table ?? 0
         let shape = needsAgreement(work) ? shape.union(.agreed) : shape
         addLocalRights(&work, line, request)
         guard unsafe replyMemory.reserve(request.body.count) else {
@@ -113,7 +119,9 @@ extension Shard {
                 scratch: room, walk: walk,
                 overridden: walk.overridden(count: keyCount, hashing: store.keyspace.hashing),
                 isChecking: kind == .store,
-                answer: LongText(kind == .read ? [UInt8(ascii: "{")] : []), heldBytes: body.count))
+                answer: LongText(kind == .read ? [UInt8(ascii: "{")] : []), heldBytes: body.count,
+                unknownTable: unknownTable, token: store.share == nil ? nil : clientToken(of: line))
+        )
         line.flags.insert(.servesManyKeys)
         unsafe continueManyKeys(keysRequest)
     }
@@ -216,6 +224,15 @@ extension Shard {
         let slot = unsafe keysRequest.pointee.window.count
         let target = unsafe store.shard(of: work.key, in: work.table)
         guard mail.pending.hasFreeForRequest else { return false }
+        if store.isInCluster, unsafe isPassed(work, of: keysRequest) {
+            unsafe keysRequest.pointee.window.append(LongText(text(keysRequest, work.key)))
+            unsafe keysRequest.pointee.inFlight += 1
+            let ticket = unsafe mail.pending.ticket(for: .manyKeys(keysRequest, slot: UInt32(slot)))
+            unsafe pass(
+                work, inUnknown: keysRequest.pointee.unknownTable, token: keysRequest.pointee.token,
+                ticket: ticket)
+            return true
+        }
         if store.isInCluster, needsAgreement(work) {
             unsafe keysRequest.pointee.window.append(LongText(text(keysRequest, work.key)))
             unsafe keysRequest.pointee.inFlight += 1
@@ -269,6 +286,15 @@ extension Shard {
         return true
     }
 
+    @inline(never)
+    private mutating func isPassed(
+        _ work: TableWork, of keysRequest: UnsafeMutablePointer<ManyKeysRequest>
+    ) -> Bool {
+        if unsafe keysRequest.pointee.unknownTable != nil || isPassed(work) { return true }
+        // A reply that waited for this shard's disk would get this node's token.
+        return store.isSpread(work.table) && store.commitPoint.waitsForDisk && work.kind == .put
+    }
+
     /// The `"key":` that precedes a record in the reply to a read. Empty for a store.
     private mutating func text(
         _ keysRequest: UnsafeMutablePointer<ManyKeysRequest>, _ key: UnsafeRawBufferPointer
@@ -309,7 +335,9 @@ extension Shard {
         case (.store, .ok): break
         case (.store, .created): unsafe keysRequest.pointee.stored += 1
         case (.store, .serviceUnavailable)
-        where unsafe !keysRequest.pointee.isChecking && needsAgreement(keysRequest.pointee.work):
+        where unsafe !keysRequest.pointee.isChecking
+            && (needsAgreement(keysRequest.pointee.work)
+                || store.isSpread(keysRequest.pointee.work.table)):
             // The write is unconfirmed, but other keys of the request may have been stored.
             unsafe keysRequest.pointee.refusal = (status, ErrorText(Self.unconfirmed).body)
         case (.store, _) where unsafe !keysRequest.pointee.isChecking:
@@ -360,6 +388,10 @@ extension Shard {
                 status, keysRequest.pointee.answer, revealing: keysRequest.pointee.position,
                 ticket: keysRequest.pointee.ticket)
         } else {
+            if unsafe store.isSpread(keysRequest.pointee.work.table) {
+                peers.passing.replyToken = Stamp(rawValue: 0)
+            }
+            defer { peers.passing.replyToken = nil }
             unsafe deliver(keysRequest.pointee.ticket) { shard, line, shape in
                 if unsafe keysRequest.pointee.position > 0 {
                     line.revealedTurn = shard.turn.number

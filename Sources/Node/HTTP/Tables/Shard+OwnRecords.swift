@@ -79,7 +79,7 @@ extension Shard {
         // On one node 'strong' means that the write is on the disk.
         work.needsSync = consistency == .strong
         if work.kind == .get {
-            // The only parameter is `local`. Every node holds all records and answers from its own copy.
+            // The only parameter is `local`. A holder answers from its own copy.
             let all = unsafe request.bytes.bytes
             var items = request.queryItems
             while let item = items.next(in: all) {

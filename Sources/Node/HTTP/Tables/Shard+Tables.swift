@@ -41,6 +41,9 @@ extension Shard {
         }
         guard let table = unsafe store.table(path.table, for: work.asker, writes: work.kind == .put)
         else {
+            if work.kind != .put, unsafe pass(work, inUnknown: path.table, line, request, shape) {
+                return
+            }
             if work.kind != .put, needsAgreement(nil, consistency, isRead: work.kind == .get) {
                 return unsafe propose(work, inUnknown: path.table, line, shape)
             }
@@ -65,6 +68,27 @@ extension Shard {
         case .pending: break
         case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
         }
+    }
+
+    /// Other nodes may have records in a spread table that this node does not know. False: the table
+    /// is not spread.
+    @inline(never)
+    private mutating func pass(
+        _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ line: Line,
+        _ request: borrowing Request, _ shape: ReplyShape
+    ) -> Bool {
+        guard store.share != nil, case let name = unsafe Array(table), isSpread(named: name) else {
+            return false
+        }
+        var work = work
+        addLocalRights(&work, line, request)
+        work.isHead = shape.contains(.headOnly)
+        switch pass(work, inUnknown: name, from: line, ticket: { $0.awaitAnswer(line, shape) }) {
+        case .done(let outcome): replyOutcome(line, shape, outcome)
+        case .pending: break
+        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
+        }
+        return true
     }
 
     /// Finds out who sent the request. False: it has no valid credentials, so it may not write.
@@ -161,8 +185,9 @@ extension Shard {
             if let refusal = readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
                 return refusal
             }
-            let count = unsafe store.feed.interest.listeners(
-                of: work.table, work.hash, work.key)
+            let count =
+                work.form == .total
+                ? 0 : unsafe store.feed.interest.listeners(of: work.table, work.hash, work.key)
             return Outcome(status: .ok, body: .count(count + work.subscribersElsewhere))
         }
 
