@@ -40,4 +40,6 @@ public enum Flaw: String, CaseIterable, Sendable {
     case formerStampsIgnored = "former-stamps-ignored"
     /// A receipt confirms a write although the others have gone on without it.
     case overtakenIgnored = "overtaken-ignored"
+    /// A feed changes its source, and its subscribers get no `reset`.
+    case feedGapSilent = "feed-gap-silent"
 }

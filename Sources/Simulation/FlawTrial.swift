@@ -16,6 +16,7 @@ extension Flaw {
         case .minorityDecides, .leaseIgnored, .absentChangesIgnored, .formerStampsIgnored,
             .overtakenIgnored:
             _ = try HomeTrial.run(seed: seed, flaw: flaw)
+        case .feedGapSilent: try FeedTrial.run(seed: seed, flaw: flaw)
         }
     }
 }

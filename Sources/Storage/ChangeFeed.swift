@@ -1,4 +1,5 @@
 import Buffers
+import Cluster
 public import Keyspace
 import Machine
 import Wire
@@ -14,6 +15,8 @@ public struct ChangeFeed: ~Copyable {
     /// While there are holds, `hasSubscribers` stays set, so that changes of their keys are seen.
     public var holds = HoldBook()
     public var interest: InterestIndex
+    /// When the feeds from other nodes next need attention. Until then `hasSubscribers` stays set.
+    public var feedsDueMs: UInt64?
 
     init(hashing: KeyHash) { interest = InterestIndex(hashing: hashing) }
 }
@@ -33,7 +36,7 @@ extension Store {
         let hash = unsafe keyspace.hashing.hash(change.table, key)
         if !feed.holds.isEmpty, noteHeld(change, hash) { return }
         let interest = unsafe feed.interest.interest(in: change.table, hash, key)
-        guard interest.isWanted else {
+        guard interest.isWanted, unsafe isServed(key, in: change.table) else {
             _ = feed.recent.passOver()
             return
         }
@@ -57,6 +60,38 @@ extension Store {
         let skipped =
             unsafe feed.late.isEmpty ? nil : feed.late.take(hash, key)
         writeEvent(change, text, hash, interest, skipped: skipped.map { $0.skipped + 1 } ?? 0)
+    }
+
+    /// The events of a key that this node copies, or has given up, come from a node that serves it.
+    private mutating func isServed(_ key: UnsafeRawBufferPointer, in table: TableNumber) -> Bool {
+        unsafe !isInCluster || place(of: key, in: table) == .here
+    }
+
+    /// Records an event that another node has rendered, and has made safe.
+    public mutating func recordForeign(
+        _ kind: Change.Kind, of key: UnsafeRawBufferPointer, in table: TableNumber,
+        owner: Principal, stamp: Stamp, skipped: UInt32, text: [UInt8]
+    ) {
+        let hash = unsafe keyspace.hashing.hash(table, key)
+        let interest = unsafe feed.interest.interest(in: table, hash, key)
+        guard interest.isWanted else { return }
+        let isKept =
+            text.count <= ReplyMemory.inlineBytesMax
+            || mayCopy(text.count, to: interest.shards, false)
+        let textCount = isKept ? text.count : 0
+        let memory = unsafe feed.recent.append(
+            RecentChanges.Entry(
+                kind, stamp: stamp, position: 0, hash: hash, table: table, owner: owner,
+                interest: interest.shards, atNs: turnStartNs, keyCount: key.count,
+                textCount: textCount, skipped: skipped))
+        var writer = unsafe ByteWriter(
+            memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
+        unsafe writer.write(key)
+        let isWhole = unsafe text.withUnsafeBytes { text in
+            if isKept { unsafe writer.write(text) }
+            return unsafe textCount > 0 && LogMark(in: text)?.kind != .wake
+        }
+        if !isWhole { unsafe feed.interest.passOver(table, hash, key, feed.recent.lastSeq) }
     }
 
     private mutating func eventText(_ change: Change) -> EventText {
@@ -165,7 +200,7 @@ extension Store {
             let interest = unsafe feed.interest.interest(
                 in: late.table, late.hash, bytes)
             // If the record is gone, its removal has produced a separate event.
-            guard interest.isWanted,
+            guard interest.isWanted, unsafe isServed(bytes, in: late.table),
                 let record = unsafe keyspace.get(
                     Key(late.table, bytes, hash: late.hash), at: wallMs)
             else { return }

@@ -15,6 +15,7 @@ extension Store {
             }
             if feed.hasSubscribers {
                 if !feed.late.isEmpty { due = earlier(due, feed.late.dueNs / 1_000_000 + 1) }
+                due = earlier(due, feed.feedsDueMs)
                 if !feed.holds.isEmpty, let holdMs = feed.holds.dueMs {
                     due = earlier(due, monotonicMs(atWallMs: holdMs))
                 }

@@ -18,6 +18,8 @@ public struct InterestIndex: ~Copyable {
         /// Subscriptions of all shards together.
         var count: UInt32 = 0
         var mark: UInt16
+        /// How many of the subscriptions are feeds of other nodes.
+        var feedCount: UInt16 = 0
         /// All changes of the topic after this one were recorded.
         var since: UInt64
         /// When the last subscriber left, and this topic's neighbours in the list of abandoned
@@ -108,6 +110,18 @@ public struct InterestIndex: ~Copyable {
         if leftCount > Self.leftMax { forget(firstLeft) }
     }
 
+    /// Says that one of a topic's subscriptions is a feed, which `listeners` does not count.
+    public mutating func countFeed(of topic: Topic, begins: Bool) {
+        let number = find(topic.hash, topic.table, topic.mark)
+        guard number != HashBuckets.none else { return }
+        unsafe entries.place(number).pointee.feedCount &+= begins ? 1 : .max
+    }
+
+    /// Whether a topic has subscribers, or is kept for returning ones.
+    public func knows(_ topic: Topic) -> Bool {
+        find(topic.hash, topic.table, topic.mark) != HashBuckets.none
+    }
+
     /// Drops up to `most` topics whose last subscriber left before `timeMs`.
     public mutating func forget(leftBefore timeMs: UInt64, most: Int) {
         var left = most
@@ -180,7 +194,7 @@ public struct InterestIndex: ~Copyable {
         of table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer
     ) -> Int {
         var count = 0
-        unsafe visit(table, hash, key) { unsafe count += Int($0.pointee.count) }
+        unsafe visit(table, hash, key) { unsafe count += Int($0.pointee.count) - Int($0.pointee.feedCount) }
         return count
     }
 

@@ -1,3 +1,4 @@
+import Cluster
 import Keyspace
 
 extension Message {
@@ -34,6 +35,12 @@ extension Message {
         /// For a replay: the last change that the client has received.
         var seq: UInt64
         var log: OfLog?
+        /// For a prefix of a spread table. The page lists the current groups.
+        var place: ListPlace? = nil
+        /// In the request of another node: what its rules let the asker read.
+        var reach = OwnerSet.nothing
+        /// When the request first needed another node; 0 if it has not.
+        var routedMs: UInt64 = 0
     }
 
     /// An `EventPage`, which travels as a pointer.

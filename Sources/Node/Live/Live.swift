@@ -8,6 +8,7 @@ struct Live: ~Copyable {
     /// The keys that each stream holds.
     var holds = SplitMap<[StreamHold]>()
     var forms = StreamForms()
+    var feeds: Feeds? = nil
     var shedding: Shedding? = nil
 
     init(_ start: ShardStart, _ feed: borrowing ChangeFeed) {

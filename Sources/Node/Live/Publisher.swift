@@ -1,5 +1,6 @@
 import Storage
 import Buffers
+import Cluster
 import Keyspace
 import Wire
 
@@ -47,9 +48,9 @@ import Wire
     mutating func forget(at nowMs: UInt64, in feed: inout ChangeFeed) {
         guard nowMs > Self.keptMs else { return }
         feed.interest.forget(leftBefore: nowMs - Self.keptMs, most: Self.forgottenPerTurn)
-        guard feed.interest.isEmpty, answers.isEmpty, behindCount == 0, feed.holds.isEmpty else {
-            return
-        }
+        guard feed.interest.isEmpty, answers.isEmpty, behindCount == 0, feed.holds.isEmpty,
+            feed.feedsDueMs == nil
+        else { return }
         feed.hasSubscribers = false
         feed.late.clear()
         feed.recent.forgetAll()
@@ -86,6 +87,12 @@ import Wire
         var awaitsWrites = false
         /// The stream ends after this page.
         var endsStream = false
+        /// No node that has the records has answered in time.
+        var isUnavailable = false
+        /// How far the prefix of a spread table is listed after this page.
+        var place: ListPlace? = nil
+        /// The page answers no request, and only carries this.
+        var sourceChange: Unmanaged<SourceChange>? = nil
         /// Where the reader of a log stands after this page; nil if the key holds no log.
         var logEnd: LogOffset? = nil
         var entryCount: UInt32 = 0
@@ -160,6 +167,14 @@ import Wire
         unsafe add(key, entry) { mark.write(into: &$0) }
     }
 
+    /// Adds an entry of another node's page.
+    mutating func add(_ key: UnsafeRawBufferPointer, text: [UInt8], _ event: SharedBytes?) {
+        let entry = unsafe EntryHead(
+            seq: head.seq, keyCount: UInt32(key.count), textCount: UInt32(text.count),
+            long: event?.retained)
+        unsafe add(key, entry) { writer in unsafe text.withUnsafeBytes { unsafe writer.write($0) } }
+    }
+
     private mutating func add(
         _ key: UnsafeRawBufferPointer, _ entry: EntryHead, _ write: (inout ByteWriter) -> Void
     ) {
@@ -200,6 +215,7 @@ import Wire
         while let entry = entries.next() {
             if let long = unsafe entry.long { _ = unsafe SharedBytes.taken(long) }
         }
+        unsafe memory.load(as: Head.self).sourceChange?.release()
         unsafe clientMemory.release(memory.load(as: Head.self).heldBytes)
         unsafe memory.deallocate()
     }

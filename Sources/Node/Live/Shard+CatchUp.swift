@@ -1,6 +1,7 @@
 import Accounts
 import Storage
 import Buffers
+import Cluster
 import Keyspace
 import Wire
 
@@ -98,7 +99,7 @@ extension Shard {
             unsafe after.withUnsafeBytes { after in
                 unsafe ask(
                     number, listener, serial, catchUp.missing, topic, after: after,
-                    seq: catchUp.parts[shard].seq, of: shard)
+                    seq: catchUp.parts[shard].seq, of: shard, place: catchUp.parts[shard].place)
             }
             return true
         }
@@ -109,7 +110,7 @@ extension Shard {
         _ number: UInt32, _ listener: UInt32, _ serial: UInt32,
         _ missing: SubscriptionState.Missing,
         _ topic: Topic, after: UnsafeRawBufferPointer, seq: UInt64, of shard: Int,
-        isOfKey: Bool = false
+        isOfKey: Bool = false, place: ListPlace? = nil
     ) {
         let stream = unsafe live.subscribers.slots.place(number)
         unsafe stream.pointee.asked += 1
@@ -120,7 +121,7 @@ extension Shard {
             isKey: topic.isKey, isOfKey: isOfKey, table: topic.table,
             byteCount: UInt32(topic.bytes.count),
             afterCount: UInt32(after.count), hash: topic.hash, seq: seq,
-            log: wish(topic, missing, isOfKey: isOfKey, number))
+            log: wish(topic, missing, isOfKey: isOfKey, number), place: place)
         guard shard != self.number else {
             return unsafe answer(head, topic.bytes, after: after, from: shard)
         }
@@ -149,6 +150,9 @@ extension Shard {
     /// Handles a catch-up answer when it reaches the front of the event queue.
     mutating func applyCatchUpPage(_ memory: UnsafeMutableRawPointer) {
         let head = unsafe memory.load(as: EventPage.Head.self)
+        if let change = unsafe head.sourceChange?.takeUnretainedValue() {
+            return restartStreams(after: change, of: Int(head.from))
+        }
         guard Int(head.connection) < transport.slotCount,
             case .events(let number) = transport.line(head.connection).stream,
             transport.line(head.connection).state == .open
@@ -160,11 +164,13 @@ extension Shard {
         let subscription = unsafe live.subscribers.topics.subscription(head.subscription)
         let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
         var entries = unsafe EventPage.Entries(memory)
+        let line = transport.line(head.connection)
         var single = false
 
         if let catchUp = unsafe CatchUp.of(subscription) {
             guard isAwaited(catchUp, head, entries) else { return }
             unsafe stream.pointee.asked -= 1
+            if head.isUnavailable { return endStream(line, goesAway: true) }
             if head.isForgotten {
                 restart(number)
                 return askNext(number)
@@ -181,6 +187,7 @@ extension Shard {
         } else {
             guard state.isAsked, state.serial == head.serial else { return }
             unsafe stream.pointee.asked -= 1
+            if head.isUnavailable { return endStream(line, goesAway: true) }
             if unsafe stream.pointee.flags.contains(.headWaits), !head.wantsEntries {
                 if head.isRefused { return refuseStream(number) }
                 unsafe subscription.pointee.state = state.checked.rawValue
@@ -191,13 +198,9 @@ extension Shard {
             unsafe subscription.pointee.state = next.rawValue
             if head.isLast { unsafe stream.pointee.pending -= 1 }
         }
-        if head.isRefused,
-            case .webSocket(let session) = transport.line(head.connection)
-                .session, unsafe session.pointee.purpose == .events
+        if head.isRefused, case .webSocket(let session) = line.session, unsafe session.pointee.purpose == .events
         {
-            return unsafe end(
-                transport.line(head.connection), session, .policyViolation,
-                "Only its owner may read this")
+            return unsafe end(line, session, .policyViolation, "Only its owner may read this")
         }
         sendHeadIfChecked(number)
         let isCurrent = unsafe stream.pointee.pending == 0
@@ -266,6 +269,8 @@ extension Shard {
         let from = Int(head.from)
         catchUp.parts[from].state = head.isLast ? .live : .waiting
         if !last.isEmpty { catchUp.parts[from].after = last }
+        if head.place?.current.isEmpty == true { catchUp.parts[from].after = [] }
+        catchUp.parts[from].place = head.place
         catchUp.parts[from].seq = head.seq
     }
 

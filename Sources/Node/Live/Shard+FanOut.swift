@@ -1,6 +1,7 @@
 import Accounts
 import Storage
 import Buffers
+import Cluster
 import Keyspace
 import Machine
 
@@ -252,6 +253,10 @@ extension Shard {
     ) -> Bool {
         let subscription = unsafe live.subscribers.topics.subscription(listener)
         let stream = unsafe live.subscribers.slots.place(subscription.pointee.stream)
+        // The client takes "now" to be the reply's head, and another node's answer comes much later.
+        if state.missing == .fromNow, unsafe store.isSpread(frame.pointee.table) {
+            return unsafe !stream.pointee.flags.contains(.headWaits)
+        }
         guard let catchUp = unsafe CatchUp.of(subscription) else {
             // The pending catch-up answer will include this change or a newer one.
             if state.missing == .stale, unsafe state.isWaiting || Self.isMessage(frame) {
@@ -267,6 +272,10 @@ extension Shard {
         }
         let from = unsafe Int(frame.pointee.from)
         if catchUp.parts[from].state == .live { return true }
+        if let place = catchUp.parts[from].place {
+            let group = unsafe store.group(of: key, in: frame.pointee.table)
+            return unsafe place.hasListed(key, in: group, after: catchUp.parts[from].after)
+        }
         guard catchUp.missing == .records, !catchUp.parts[from].after.isEmpty else { return false }
         // Keys after this one are not listed yet. The listing will show their newest state, so they
         // need no event.

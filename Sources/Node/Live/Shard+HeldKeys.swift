@@ -25,15 +25,33 @@ extension Shard {
         of name: RecordName, _ asker: Asker, _ terms: HoldMark.Terms,
         then: @escaping (inout Shard, Outcome?) -> Void
     ) {
-        let hash = store.hash(of: name)
-        let check = unsafe name.key.withUnsafeBytes { key in
-            unsafe runWork(
-                TableWork(kind: .check, asker: asker, table: name.table, hash: hash, key: key))
+        guard place(of: name) == .here else {
+            return callHolder(.check, name, asker, terms) { shard, status in
+                guard status.isDone else { return then(&shard, shard.refusal(ofHold: status)) }
+                shard.join(name, terms, then: then)
+            }
         }
-        if check.mustWait || (hasLocks && mustWait(hash)) {
+        let check = checkHold(of: name, asker)
+        if check.mustWait || (hasLocks && mustWait(store.hash(of: name))) {
             return runLater(on: number) { $0.addHolder(of: name, asker, terms, then: then) }
         }
         guard check.status == .ok else { return then(&self, check) }
+        join(name, terms, then: then)
+    }
+
+    mutating func checkHold(of name: RecordName, _ asker: Asker) -> Outcome {
+        let hash = store.hash(of: name)
+        return unsafe name.key.withUnsafeBytes { key in
+            unsafe runWork(
+                TableWork(kind: .check, asker: asker, table: name.table, hash: hash, key: key))
+        }
+    }
+
+    private mutating func join(
+        _ name: RecordName, _ terms: HoldMark.Terms,
+        then: @escaping (inout Shard, Outcome?) -> Void
+    ) {
+        let hash = store.hash(of: name)
         if store.isInCluster, let refusal = writeRefusal { return then(&self, refusal) }
         store.feed.hasSubscribers = true
         store.feed.holds.join(name, hash, terms)
@@ -50,11 +68,20 @@ extension Shard {
             return finish(&self, status)
         }
         unsafe state.pointee.heldKeys.set(hash, isHeld: true)
-        writeHeld(name, { $0.keep(name, terms) }, then: finish)
+        keep(name, terms, then: finish)
+    }
+
+    private mutating func keep(
+        _ name: RecordName, _ terms: HoldMark.Terms,
+        then: @escaping (inout Shard, Reply.Status) -> Void
+    ) {
+        if place(of: name) == .here { return writeHeld(name, { $0.keep(name, terms) }, then: then) }
+        callHolder(.keep, name, Asker(terms.principal), terms, then: awaitWrite(name, then))
     }
 
     private mutating func refusal(ofHold status: Reply.Status) -> Outcome {
         switch status {
+        case .notOwner: .error(.forbidden, "Another user owns this record")
         case .outOfMemory: .outOfMemory
         case .overQuota: .error(.insufficientStorage, "The record would exceed its owner's quota")
         default: .error(.serviceUnavailable, "The node can't write the held record now: try again")
@@ -79,18 +106,23 @@ extension Shard {
         announceChanges()
     }
 
-    private mutating func renewOutlook() {
+    /// This node serves other groups now, so it may have to end other holds.
+    mutating func reviewHolds() {
+        if !store.feed.holds.isEmpty { renewOutlook(isAnew: true) }
+    }
+
+    private mutating func renewOutlook(isAnew: Bool = false) {
         var outlook = holdOutlook
         if takesNoStreams || isLoading { outlook.mayEnd = false }
         let isLate = store.feed.holds.lookDueMs.map { turn.wallMs > $0 + Self.pauseMsMax } ?? false
-        store.feed.holds.look(outlook, isAnew: isLate, at: turn.wallMs)
+        store.feed.holds.look(outlook, isAnew: isAnew || isLate, at: turn.wallMs)
         store.feed.holds.lookDueMs = store.isInCluster ? turn.wallMs + Self.outlookEveryMs : nil
     }
 
     private mutating func tend(_ hold: Hold, _ hash: UInt64) {
         let name = hold.name
         let step = store.feed.holds.step(
-            of: hold, hasRecord: store.record(named: name) != nil, at: turn.wallMs)
+            of: hold, hasRecord: store.record(named: name) != nil, keepers: keepers(of: name), at: turn.wallMs)
         if case .wait(let untilMs) = step { return store.feed.holds.schedule(hash, atMs: untilMs) }
         // A write that succeeds makes the hold due again at once.
         store.feed.holds.schedule(hash, atMs: turn.wallMs + Self.holdRetryMs)
@@ -101,11 +133,9 @@ extension Shard {
         case .write(let mark): _ = store.write(mark, of: mark.origin, for: name)
         case .unmark: _ = store.write(nil, of: store.outbox.origin, for: name)
         case .keep(let terms):
-            writeHeld(name) {
-                $0.keep(name, terms)
-            } then: { shard, status in
+            keep(name, terms) { shard, status in
                 guard status.isDone || status == .notOwner else { return }
-                shard.store.feed.holds.change(hash) { $0.needsRecord = false }
+                shard.store.feed.holds.change(hash) { ($0.needsRecord, $0.riskMs) = (false, nil) }
             }
         case .end:
             writeHeld(name) {
@@ -120,7 +150,7 @@ extension Shard {
     }
 
     /// Changes a held record: at once, or in a strong table when the cluster has agreed.
-    private mutating func writeHeld(
+    mutating func writeHeld(
         _ name: RecordName, _ write: @escaping (inout Store) -> Reply.Status,
         then: @escaping (inout Shard, Reply.Status) -> Void
     ) {
@@ -129,15 +159,7 @@ extension Shard {
             announceChanges()
             return then(&self, status)
         }
-        let hash = store.hash(of: name)
-        store.feed.holds.change(hash) { $0.pendingWrites += 1 }
-        let finish = { (shard: inout Shard, status: Reply.Status) in
-            shard.store.feed.holds.change(hash) { $0.pendingWrites -= 1 }
-            if !status.isDone {
-                shard.store.feed.holds.schedule(hash, atMs: shard.turn.wallMs + Self.holdRetryMs)
-            }
-            then(&shard, status)
-        }
+        let finish = awaitWrite(name, then)
         let request = StrongRequest([name], writes: true) { shard in
             let status = write(&shard.store)
             return { finish(&$0, status) }
@@ -145,5 +167,20 @@ extension Shard {
             finish(&shard, .unwritable)
         }
         propose(request, bytes: name.key.count, on: number)
+    }
+
+    /// The hold takes no step until the returned closure has been called.
+    private mutating func awaitWrite(
+        _ name: RecordName, _ then: @escaping (inout Shard, Reply.Status) -> Void
+    ) -> (inout Shard, Reply.Status) -> Void {
+        let hash = store.hash(of: name)
+        store.feed.holds.change(hash) { $0.pendingWrites += 1 }
+        return { shard, status in
+            shard.store.feed.holds.change(hash) { $0.pendingWrites -= 1 }
+            if !status.isDone {
+                shard.store.feed.holds.schedule(hash, atMs: shard.turn.wallMs + Self.holdRetryMs)
+            }
+            then(&shard, status)
+        }
     }
 }

@@ -1,5 +1,6 @@
 import Storage
 import Buffers
+import Cluster
 import Keyspace
 import Machine
 import Wire
@@ -17,6 +18,7 @@ extension Shard {
     /// mailboxes of other shards.
     mutating func deliverChanges() {
         guard store.feed.hasSubscribers else { return }
+        if let dueMs = store.feed.feedsDueMs, dueMs <= turn.nowMs { tendFeeds() }
         store.writeLateEvents()
         if live.publisher.behindCount > 0 { catchUpOutlets() }
         let limit = store.deliverable
@@ -66,6 +68,7 @@ extension Shard {
     private mutating func deliver(_ change: RecentChanges.Look, at cursor: RecentChanges.Cursor) {
         var shards = change.entry.interest
         while let bit = shards.popFirst() {
+            if bit == Feeds.interestBit { sendToOutlets(change) }
             var target = bit
             while unsafe target < state.pointee.shardCount {
                 if target == number {
@@ -83,6 +86,8 @@ extension Shard {
     private mutating func deliver(_ answer: Publisher.Answer) {
         if answer.target == number {
             unsafe live.subscribers.queue.append(.page(answer.memory))
+        } else if answer.target >= Feeds.firstOutlet {
+            sendToOutlet(answer)
         } else if live.publisher.outlets[answer.target].isBehind {
             live.publisher.outlets[answer.target].answers.append(answer)
         } else {
@@ -193,8 +198,8 @@ extension Shard {
             store.feed.interest.add(topic, of: bit, after: store.feed.recent.lastSeq)
         } else {
             endWaiting(of: subscription, from: shard)
-            // If two shards share a bit, it stays set: the other one may still have subscribers.
-            let mayClear = unsafe isLast && state.pointee.shardCount <= ShardSet.shardsMax
+            // If a shard shares its bit with another or with feeds, it stays set for them.
+            let mayClear = unsafe isLast && state.pointee.shardCount < ShardSet.shardsMax
             store.feed.interest.remove(topic, of: bit, isLast: mayClear, at: turn.nowMs)
         }
     }
@@ -216,13 +221,13 @@ extension Shard {
         from shard: Int
     ) {
         let topic = unsafe Topic(ask.table, isKey: ask.isKey, hash: ask.hash, bytes)
-        store.writeLateEvents(of: topic)
-        var page = EventPage(
-            EventPage.Head(
-                connection: ask.connection, stream: ask.stream, subscription: ask.subscription,
-                serial: ask.serial, from: UInt16(truncatingIfNeeded: number), missing: ask.missing,
-                isOfKey: ask.isOfKey, seq: store.feed.recent.lastSeq))
         store.learn(ask.table)
+        var ask = ask
+        if let feeds = live.feeds, unsafe !route(&ask, topic, after: after, from: shard, feeds) {
+            return
+        }
+        store.writeLateEvents(of: topic)
+        var page = EventPage(head(answering: ask))
         var last = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let hasRoom: Bool
         page.head.wantsEntries = ask.log != nil
@@ -254,6 +259,10 @@ extension Shard {
             page.drop()
             return unsafe withMessage(ask, bytes, after) { unsafe $0.waitForRoom($1, from: shard) }
         }
+        if let place = ask.place {
+            page.head.place = page.head.isLast ? place.finishingCurrent : place
+            page.head.isLast = page.head.isLast && place.left == place.current
+        }
         // The answer about a stale key names the key, even if the page has no entry for it.
         if ask.isOfKey { unsafe last = unsafe bytes }
         let memory = unsafe page.finish(after: last, countedIn: clientMemory)
@@ -263,6 +272,13 @@ extension Shard {
             unsafe Publisher.Answer(
                 target: shard, seq: store.feed.recent.lastSeq,
                 position: isAllSynced ? 0 : store.keyspace.position, memory: memory))
+    }
+
+    func head(answering ask: Message.Ask) -> EventPage.Head {
+        EventPage.Head(
+            connection: ask.connection, stream: ask.stream, subscription: ask.subscription,
+            serial: ask.serial, from: UInt16(truncatingIfNeeded: number), missing: ask.missing,
+            isOfKey: ask.isOfKey, seq: store.feed.recent.lastSeq)
     }
 
     /// Whether every change of this shard is synced to disk.
@@ -335,6 +351,7 @@ extension Shard {
         var last = unsafe after
         while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
             if access.covers(record),
+                unsafe ask.place?.current.has(store.group(of: record.key, in: topic.table)) ?? true,
                 !add(record, of: topic.table, isInitial: true, &page)
             {
                 // These records are sent now. The next page brings the rest.

@@ -29,8 +29,10 @@ extension Shard {
         if unsafe PublishedText.isMessage(FramePool.text(frame)) { return }
         unsafe stream.pointee.flags.remove(.isCurrent)
         if live.subscribers.topics.topic(of: listener).isKey {
+            let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
+            if state.isAsked { unsafe stream.pointee.asked -= 1 }
+            if state.isLive { unsafe stream.pointee.pending += 1 }
             unsafe subscription.pointee.state = SubscriptionState(waitingFor: .stale).rawValue
-            unsafe stream.pointee.pending += 1
             return
         }
         var catchUp: CatchUp
@@ -74,7 +76,9 @@ extension Shard {
         unsafe stream.pointee.skipped = 0
         unsafe stream.pointee.flags.subtract([.lagging, .isCurrent])
         // Logs that are named by key go on from their offsets.
-        guard unsafe stream.pointee.logs?.places.count != Int(count) else { return }
+        guard unsafe stream.pointee.logs?.places.count != Int(count),
+            unsafe !stream.pointee.flags.contains(.headWaits)
+        else { return }
         metrics.counters.streamsReset &+= 1
         sendControl(number, "reset")
     }

@@ -1,4 +1,5 @@
 import Accounts
+import Cluster
 import HTTPAPI
 import Replication
 import Storage
@@ -108,6 +109,12 @@ extension Shard {
                 if topic.isKey, !access.reach.contains(.others) {
                     listener.mustAsk = true
                 }
+            }
+            // No change after the reply's head may be missed, so the key's holder must know first.
+            if query.skipsInitial, topic.isKey,
+                place(of: RecordName(table: table, key: topic.bytes)) != .here
+            {
+                listener.mustAsk = true
             }
             wanted.append(
                 Wanted(

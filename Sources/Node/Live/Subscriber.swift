@@ -1,5 +1,6 @@
 import HTTPAPI
 import Accounts
+import Cluster
 import Keyspace
 
 /// A connection that subscribes: its topics, the last change it has received, and what is still to
@@ -146,6 +147,8 @@ final class CatchUp {
         var state = PartState.waiting
         /// Records up to this key were listed. Later changes to them are delivered at once.
         var after: [UInt8] = []
+        /// In a spread table, `after` holds only for some groups.
+        var place: ListPlace? = nil
         /// Changes up to this one were replayed.
         var seq: UInt64 = 0
         var serial: UInt32 = 0

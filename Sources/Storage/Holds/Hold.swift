@@ -65,6 +65,8 @@ public struct Hold {
     public internal(set) var marks: [HoldMark] = []
     /// The record has expired or has got an expiry, although it has holders.
     public var needsRecord = false
+    /// When the record last expired or got an expiry. Holders on nodes that lack it can't see that.
+    public var riskMs: Int64?
     /// Writes to the record that wait for the cluster's agreement.
     public var pendingWrites = 0
     /// When a mark last arrived. Its node is alive then, although the outlook may not show that yet.
@@ -101,15 +103,30 @@ public struct Hold {
 
     /// `sinceMs` is when the outlook last changed. No linger begins before that, because holders
     /// need time to come back after a restart or the death of their node.
-    func step(_ outlook: HoldOutlook, sinceMs: Int64, hasRecord: Bool, at nowMs: Int64) -> Step {
+    /// `keepers` are the living nodes that have the record, if not all do.
+    func step(
+        _ outlook: HoldOutlook, sinceMs: Int64, hasRecord: Bool, keepers: [Origin]? = nil,
+        at nowMs: Int64
+    ) -> Step {
+        let rank = (keepers ?? outlook.living.sorted()).firstIndex(of: outlook.origin)
         if pendingWrites > 0 { return .wait(untilMs: nil) }
         if let mark = missingMark(of: outlook.origin) { return .write(mark) }
         if let terms { return needsRecord ? .keep(terms) : .wait(untilMs: nil) }
         if let own = marks.first(where: { $0.origin == outlook.origin }) {
-            if !hasRecord, outlook.mayEnd { return .unmark }
+            if !hasRecord, rank != nil, outlook.mayEnd { return .unmark }
             if own.leftMs == nil {
                 return .write(HoldMark(origin: own.origin, terms: own.terms, leftMs: nowMs))
             }
+        }
+        guard let rank else { return .wait(untilMs: nil) }
+        let delayMs = Self.turnMs * Int64(rank)
+        if let riskMs, let keepers,
+            let mark = marks.first(where: {
+                $0.leftMs == nil && outlook.living.contains($0.origin)
+                    && !keepers.contains($0.origin)
+            })
+        {
+            return riskMs + delayMs <= nowMs ? .keep(mark.terms) : .wait(untilMs: riskMs + delayMs)
         }
         let ends = marks.map {
             max($0.leftMs ?? heardMs + Self.turnMs, sinceMs) + $0.terms.lingerMs
@@ -117,7 +134,7 @@ public struct Hold {
         guard outlook.mayEnd, !isHeld(outlook), let endMs = ends.max() else {
             return .wait(untilMs: nil)
         }
-        let dueMs = endMs + Self.turnMs * Int64(outlook.living.count { $0 < outlook.origin })
+        let dueMs = endMs + delayMs
         return dueMs <= nowMs ? .end : .wait(untilMs: dueMs)
     }
 }

@@ -82,8 +82,8 @@ public struct HoldBook {
         holds[hash]?.missingMark(of: outlook.origin)
     }
 
-    public func step(of hold: Hold, hasRecord: Bool, at nowMs: Int64) -> Hold.Step {
-        hold.step(outlook, sinceMs: sinceMs, hasRecord: hasRecord, at: nowMs)
+    public func step(of hold: Hold, hasRecord: Bool, keepers: [Origin]? = nil, at nowMs: Int64) -> Hold.Step {
+        hold.step(outlook, sinceMs: sinceMs, hasRecord: hasRecord, keepers: keepers, at: nowMs)
     }
 
     /// The next hold to look at. The caller must `schedule` it again.

@@ -154,7 +154,11 @@ extension Store {
         guard change.kind != .updated || change.record.expiresAt != 0, feed.holds[hash] != nil
         else { return false }
         let isAtRisk = change.kind == .updated || change.kind == .expired
-        feed.holds.change(hash) { if isAtRisk, $0.holders > 0 { $0.needsRecord = true } }
+        let nowMs = wallMs
+        feed.holds.change(hash) { hold in
+            hold.riskMs = isAtRisk ? nowMs : nil
+            if isAtRisk, hold.holders > 0 { hold.needsRecord = true }
+        }
         return change.endsHold
     }
 }

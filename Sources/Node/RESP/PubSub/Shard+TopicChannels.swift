@@ -35,6 +35,10 @@ extension Shard {
             guard unsafe store.shard(of: key, in: table) == number else {
                 return out.integer(count)
             }
+            // Only a node that has the record knows who may write its key.
+            guard unsafe store.place(of: key, in: table) == .here else {
+                return out.error("TRYAGAIN another node holds this topic's key")
+            }
             var work = unsafe TableWork(
                 kind: .check, asker: asker, table: table,
                 hash: store.keyspace.hashing.hash(table, key), key: key)
