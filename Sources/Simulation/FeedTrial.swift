@@ -88,7 +88,8 @@ public struct FeedTrial {
         members = (0...4).map { _ in Member(shards: 1 + random.below(3)) }
         (self.seed, self.random) = (seed, random)
         router = FeedRouter(shard: 0, of: 1, flaw: flaw)
-        let group = Placement.Group(primary: 1, roles: [1: .holds, 2: .holds, 3: .holds, 4: .holds])
+        let group = Placement.Group(
+            primary: 1, roles: [1: .holds, 2: .holds, 3: .holds, 4: .holds])
         map = Placement(number: 1, replicas: 2, groups: .init(repeating: group, count: Slot.groups))
     }
 
@@ -281,7 +282,8 @@ public struct FeedTrial {
             throw Finding(seed: seed, what: "key \(key) is listed twice")
         }
         listeners[number].place = page.place
-        listeners[number].after = page.place.current.isEmpty ? [] : page.records.suffix(1).map(\.key)
+        listeners[number].after =
+            page.place.current.isEmpty ? [] : page.records.suffix(1).map(\.key)
         askNext(number)
     }
 

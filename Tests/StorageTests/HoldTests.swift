@@ -57,6 +57,25 @@ import Testing
         #expect(step(at: 1_000_000) == .wait(untilMs: nil))
     }
 
+    @Test mutating func `only a node that has the record ends its hold`() throws {
+        mark(1, leftMs: 1000)
+        let hold = try #require(book[7])
+        #expect(book.step(of: hold, hasRecord: true, keepers: [2, 3], at: 11_000) == .end)
+        #expect(
+            book.step(of: hold, hasRecord: false, keepers: [1, 3], at: 99_000)
+                == .wait(untilMs: nil))
+    }
+
+    @Test mutating func `a record that expires is kept for holders on a node that lacks it`() throws
+    {
+        mark(1)
+        book.change(7) { $0.riskMs = 500 }
+        let hold = try #require(book[7])
+        #expect(book.step(of: hold, hasRecord: false, keepers: [2, 3], at: 500) == .keep(terms))
+        #expect(
+            book.step(of: hold, hasRecord: false, keepers: [3, 2], at: 500) == .wait(untilMs: 2500))
+    }
+
     @Test mutating func `keys whose holders stay are never due`() {
         for hash in UInt64(0)..<1000 { book.join(name, hash, terms) }
         var seen: Set<UInt64> = []

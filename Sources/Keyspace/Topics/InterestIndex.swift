@@ -194,7 +194,9 @@ public struct InterestIndex: ~Copyable {
         of table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer
     ) -> Int {
         var count = 0
-        unsafe visit(table, hash, key) { unsafe count += Int($0.pointee.count) - Int($0.pointee.feedCount) }
+        unsafe visit(table, hash, key) {
+            unsafe count += Int($0.pointee.count) - Int($0.pointee.feedCount)
+        }
         return count
     }
 

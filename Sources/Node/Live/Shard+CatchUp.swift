@@ -198,7 +198,8 @@ extension Shard {
             unsafe subscription.pointee.state = next.rawValue
             if head.isLast { unsafe stream.pointee.pending -= 1 }
         }
-        if head.isRefused, case .webSocket(let session) = line.session, unsafe session.pointee.purpose == .events
+        if head.isRefused, case .webSocket(let session) = line.session,
+            unsafe session.pointee.purpose == .events
         {
             return unsafe end(line, session, .policyViolation, "Only its owner may read this")
         }

@@ -122,7 +122,8 @@ extension Shard {
     private mutating func tend(_ hold: Hold, _ hash: UInt64) {
         let name = hold.name
         let step = store.feed.holds.step(
-            of: hold, hasRecord: store.record(named: name) != nil, keepers: keepers(of: name), at: turn.wallMs)
+            of: hold, hasRecord: store.record(named: name) != nil, keepers: keepers(of: name),
+            at: turn.wallMs)
         if case .wait(let untilMs) = step { return store.feed.holds.schedule(hash, atMs: untilMs) }
         // A write that succeeds makes the hold due again at once.
         store.feed.holds.schedule(hash, atMs: turn.wallMs + Self.holdRetryMs)

@@ -82,7 +82,9 @@ public struct HoldBook {
         holds[hash]?.missingMark(of: outlook.origin)
     }
 
-    public func step(of hold: Hold, hasRecord: Bool, keepers: [Origin]? = nil, at nowMs: Int64) -> Hold.Step {
+    public func step(of hold: Hold, hasRecord: Bool, keepers: [Origin]? = nil, at nowMs: Int64)
+        -> Hold.Step
+    {
         hold.step(outlook, sinceMs: sinceMs, hasRecord: hasRecord, keepers: keepers, at: nowMs)
     }
 
