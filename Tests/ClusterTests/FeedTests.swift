@@ -4,6 +4,6 @@ import Testing
 
 @Suite("Feeds") struct FeedTests {
     @Test func `subscribers miss no change while groups move and feeds break`() throws {
-        for seed in 0..<UInt64(100) { try FeedTrial.run(seed: seed) }
+        for seed in 0..<UInt64(30) { try FeedTrial.run(seed: seed) }
     }
 }

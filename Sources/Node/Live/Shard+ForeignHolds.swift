@@ -1,4 +1,5 @@
 import Cluster
+import HTTPAPI
 import Keyspace
 import Storage
 import Wire

@@ -5,6 +5,8 @@ import Replication
 
 /// What a flow is for. The numbers travel between nodes.
 enum FlowKind: UInt8 {
+    case feed = 20
+    case hold = 21
     case work = 1
     case http = 2
     case farewell = 3

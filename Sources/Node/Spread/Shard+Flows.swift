@@ -12,6 +12,8 @@ extension Shard {
     /// Begins to serve a flow whose first message has come.
     private mutating func accept(_ flow: Flow, _ kind: FlowKind, _ first: [UInt8]) {
         switch kind {
+        case .feed: acceptFeed(flow)
+        case .hold: acceptHoldCall(flow, first)
         case .work: acceptWork(flow, first)
         case .http: acceptLogRequest(flow, first)
         case .farewell: noteFarewell(of: flow.peer)

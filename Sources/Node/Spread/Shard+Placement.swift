@@ -5,6 +5,8 @@ extension Shard {
     /// Takes a new map, or the same map after a member has died or returned.
     mutating func adopt(_ share: Share?) {
         noteOwnWrites(before: share)
+        let former = store.share
         store.share = share
+        adoptSources(after: former)
     }
 }

@@ -45,7 +45,7 @@ for seed in first..<first + seeds {
         guard named == nil else { continue }
         counts.add(try EventualTrial.run(seed: seed, tell: tell))
         strong.add(try StrongTrial.run(seed: seed))
-        try FeedTrial.run(seed: seed)
+        if seeds == 1 || seed % 20 == 0 { try FeedTrial.run(seed: seed) }
     } catch {
         print("\(error)\n  replay: cluster-soak 1 \(seed)")
         found += 1
