@@ -275,7 +275,7 @@ extension Shard {
     }
 
     func head(answering ask: Message.Ask) -> EventPage.Head {
-        EventPage.Head(
+        unsafe EventPage.Head(
             connection: ask.connection, stream: ask.stream, subscription: ask.subscription,
             serial: ask.serial, from: UInt16(truncatingIfNeeded: number), missing: ask.missing,
             isOfKey: ask.isOfKey, seq: store.feed.recent.lastSeq)
