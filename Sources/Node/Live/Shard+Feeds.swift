@@ -278,7 +278,7 @@ extension Shard {
     private mutating func announce(_ change: SourceChange) {
         guard !store.feed.interest.isEmpty else { return }
         for shard in 0..<store.shardCount {
-            var page = EventPage(
+            var page = unsafe EventPage(
                 EventPage.Head(
                     connection: .max, stream: 0, subscription: 0, serial: 0, from: UInt16(number),
                     missing: .records))
