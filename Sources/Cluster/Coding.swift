@@ -55,6 +55,8 @@ public struct Unpacker: Sendable {
 
     public var left: Int { bytes.endIndex - place }
 
+    mutating func fail() { isWhole = false }
+
     private mutating func slice(_ count: Int) -> ArraySlice<UInt8> {
         guard isWhole, count >= 0, count <= left else {
             isWhole = false
@@ -123,6 +125,11 @@ extension Batch {
             packer.put(epoch)
         }
         packer.put(entries)
+        if let filter {
+            packer.put(filter.tables)
+            packer.put(filter.omittedCount)
+            if filter.omits { packer.put(filter.omitted.rawValue) }
+        }
         return packer.bytes
     }
 
@@ -145,6 +152,12 @@ extension Batch {
             following[origin] = from.take(UInt32.self)
         }
         entries = from.takeEntries()
+        if from.left > 0 {
+            var filter = Filter(tables: from.take(UInt64.self))
+            filter.omittedCount = from.take(UInt32.self)
+            if filter.omits { filter.omitted = GroupSet(rawValue: from.take(UInt128.self)) }
+            self.filter = filter
+        }
         guard from.isWhole, from.left == 0, origin > 0, previous < UInt64.max / 2 else {
             return nil
         }

@@ -17,6 +17,18 @@ public enum Flaw: String, CaseIterable, Sendable {
     case mergedByArrival = "merged-by-arrival"
     /// A node assumes that all members could apply its splices.
     case spliceUnconfirmed = "splice-unconfirmed"
+    /// A batch that omits entries of this node's groups moves the cursor.
+    case maskUnchecked = "mask-unchecked"
+    /// A gainer takes a copy from a holder that lacks changes which the gainer has skipped.
+    case gainWithoutCover = "gain-without-cover"
+    /// A gainer reports a group as whole before its copy is on the disk.
+    case readyBeforeSync = "ready-before-sync"
+    /// A gainer keeps the old records that it has of a group.
+    case leftoversKept = "leftovers-kept"
+    /// The horizon moves while a group is copied.
+    case tombstonesDropInCopy = "tombstones-drop-in-copy"
+    /// A node sweeps records that it may be the only one to have.
+    case sweptAboveHorizon = "swept-above-horizon"
     /// A strong write is acknowledged when it is proposed, not when a majority has it.
     case answeredEarly = "answered-early"
     /// A strong read is answered from this node's own state.

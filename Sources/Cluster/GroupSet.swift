@@ -6,7 +6,10 @@ public struct GroupSet: Hashable, Sendable, Sequence, ExpressibleByArrayLiteral 
 
     public init(rawValue: UInt128) { self.rawValue = rawValue }
 
-    public init(arrayLiteral groups: Int...) { self.init(where: groups.contains) }
+    public init(arrayLiteral groups: Int...) {
+        rawValue = 0
+        for group in groups { insert(group: group) }
+    }
 
     public init(group: Int) { rawValue = 1 << UInt128(group) }
 

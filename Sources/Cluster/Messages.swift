@@ -80,8 +80,22 @@ public struct Batch: Equatable, Sendable {
     /// The origin is gone for good. Another member wrote this batch on its behalf, so that all
     /// members see the same end of its chain.
     public var isEnd = false
+    /// nil: the origin has no map.
+    public var filter: Filter?
 
-    public var last: UInt64 { previous + UInt64(entries.count) }
+    public struct Filter: Equatable, Sendable {
+        /// A digest of the tables that the origin's map spreads.
+        public var tables: UInt64
+        /// The groups of the entries that were left out, and how many they were.
+        public var omitted: GroupSet = []
+        public var omittedCount: UInt32 = 0
+
+        var omits: Bool { omittedCount > 0 }
+    }
+
+    public var last: UInt64 {
+        previous + UInt64(entries.count) + UInt64(filter?.omittedCount ?? 0)
+    }
 }
 
 /// Describes the changes that a full copy covers. A node gets a copy if it missed more than the log
@@ -93,12 +107,44 @@ public struct CopyHead: Equatable, Sendable {
     public var horizon: Stamp
     /// How far the sender has followed each member, itself included.
     public var cursors: [Origin: Cursor]
+    /// nil: the sender has no map, and sends all records.
+    public var part: Part?
+
+    /// What a sender with a map puts into its copy.
+    public struct Part: Equatable, Sendable {
+        public var source: Origin
+        public var map: Placement
+        /// The copy has the sender's records of these groups, also those that it hides.
+        public var asked: GroupSet
+        /// The copy has no record of a table that is not spread.
+        public var isGain: Bool
+        /// The copy has only newer records.
+        public var after: Stamp
+        var ticket: UInt64
+        /// The asked groups that are whole on the sender. The cursors are true only for them.
+        var whole: GroupSet
+        /// See `Holdings.firm`.
+        var firm: [Origin: Mark]
+    }
 
     public init(complete: Stamp, horizon: Stamp, cursors: [Origin: Cursor]) {
         self.complete = complete
         self.horizon = horizon
         self.cursors = cursors
     }
+}
+
+/// What a node with a map wants in a copy.
+public struct CopyRequest: Equatable, Sendable {
+    var groups: GroupSet
+    var isGain = false
+    var after = Stamp(rawValue: 0)
+    /// The head repeats it. It names the gain, or how far the strong log was known to be trimmed.
+    var ticket: UInt64
+    /// The sender must have this map, this much of the strong log, and these marks.
+    var map: UInt64
+    var sequence: UInt64 = 0
+    var marks: [Origin: Mark] = [:]
 }
 
 /// A node's read position in another node's chain of changes.
@@ -149,12 +195,23 @@ public protocol Records {
     /// Drops the tombstones up to a stamp. Every member has them, so the deleted records cannot
     /// come back.
     mutating func dropTombstones(upTo stamp: Stamp)
+    /// The group of an entry of a spread table; nil: every member keeps the entry.
+    func group(of entry: Entry, under map: Placement) -> Int?
+    mutating func keep(_ holdings: Holdings)
+}
+
+/// For records that never get a map.
+extension Records {
+    public func group(of entry: Entry, under map: Placement) -> Int? { nil }
+    public mutating func keep(_ holdings: Holdings) {}
 }
 
 /// Actions for the host to carry out, in order.
 public enum Output: Sendable {
     /// Sends the batch to all members, with no delivery guarantee.
     case publish(Batch)
+    /// Sends the batch to one member, with no delivery guarantee. Only under a map.
+    case send(Batch, to: Origin)
     /// Appends the batch to its origin's subject in `E`.
     case append(Batch, expecting: UInt64)
     /// Asks `E` for the chain of an origin.

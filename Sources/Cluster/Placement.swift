@@ -15,11 +15,18 @@ public struct Placement: Equatable, Sendable {
         /// The holder that gets passed requests while it lives.
         public var primary: Origin
         public var roles: [Origin: Role]
+        /// The holders that the planner aims at, in ascending order.
+        public var wanted: [Origin] = []
+        /// The number of the map that last changed the roles.
+        public var since: UInt64 = 0
 
         public init(primary: Origin, roles: [Origin: Role]) {
             self.primary = primary
             self.roles = roles
         }
+
+        /// The members that have all of the group's records, in ascending order.
+        public var sources: [Origin] { roles.compactMap { $1 == .gains ? nil : $0 }.sorted() }
     }
 
     /// Grows with every change.
@@ -29,6 +36,10 @@ public struct Placement: Equatable, Sendable {
     /// The shared tables whose rule `spread` differs from `isSpreadByDefault`.
     public var exceptions: Set<[UInt8]> = []
     public var groups: [Group]
+    /// The members whose share is not that of `defaultWeight`.
+    public var weights: [Origin: UInt16] = [:]
+
+    public static let defaultWeight: UInt16 = 100
 
     public init(number: UInt64, replicas: Int, groups: [Group]) {
         self.number = number
@@ -52,12 +63,34 @@ public struct Placement: Equatable, Sendable {
 
     /// The groups in which a member has any role.
     public func kept(by origin: Origin) -> GroupSet {
-        GroupSet { groups[$0].roles[origin] != nil }
+        groups { $0.roles[origin] != nil }
     }
 
     /// The groups whose requests a member answers.
     public func served(by origin: Origin) -> GroupSet {
-        GroupSet { groups[$0].roles[origin] == .holds }
+        groups { $0.roles[origin] == .holds }
+    }
+
+    func groups(where isMember: (Group) -> Bool) -> GroupSet {
+        var set: GroupSet = []
+        for group in groups.indices where isMember(groups[group]) { set.insert(group: group) }
+        return set
+    }
+
+    /// The groups whose records would be lost with this member.
+    public func orphans(without origin: Origin) -> GroupSet {
+        groups { $0.sources == [origin] }
+    }
+
+    /// The first message that the strong log must keep: most holders of each group have synced the
+    /// earlier ones. Without `waitsForAll`, one of the holders in `synced` is enough.
+    public func trimmable(synced: [Origin: UInt64], waitsForAll: Bool) -> UInt64 {
+        groups.reduce(.max) { lowest, group in
+            let sources = group.sources
+            let known = sources.compactMap { synced[$0] }.sorted(by: >)
+            guard waitsForAll, !sources.isEmpty else { return min(lowest, known.first ?? .max) }
+            return min(lowest, known.dropFirst(sources.count / 2).first ?? 0)
+        }
     }
 
     /// The members that serve a group, the primary first.

@@ -11,6 +11,8 @@ public import Keyspace
 /// node has each member's writes on disk up to that member's claim, it is *complete* up to the
 /// lowest claim. The *horizon* is the stamp up to which every member is complete. Tombstones up to
 /// the horizon can be dropped, because no member has an older record left.
+///
+/// Under a map all of this holds for the groups that are whole on the node. See `Holdings`.
 public struct Replica: Sendable {
     /// What a node finds on its disk when it starts.
     public struct Recovered: Sendable {
@@ -33,6 +35,8 @@ public struct Replica: Sendable {
         /// The host will read local changes that `E` may lack from the disk, and write them again.
         /// They are not in `unstored`.
         public var repeats = false
+        /// nil: the node knows of no map.
+        public var holdings: Holdings?
 
         public init() {}
     }
@@ -40,6 +44,8 @@ public struct Replica: Sendable {
     struct Member {
         var cursor = Cursor()
         var complete = Stamp(rawValue: 0)
+        /// Under a map: a claim that counts once `E` has the chain up to its mark.
+        var pending: (claim: Stamp, complete: Stamp, mark: Mark)?
         /// The epoch of this node that the member follows.
         var follows: UInt32 = 0
         /// This node has read the member's chain in an earlier run.
@@ -113,13 +119,13 @@ public struct Replica: Sendable {
     public let epoch: UInt32
     public let flaw: Flaw?
     let start: Start
-    private(set) var members: [Origin: Member] = [:]
-    private var clock: HybridClock
+    var members: [Origin: Member] = [:]
+    var clock: HybridClock
     /// The stamp up to which the copies that this node received were complete. Without it, an
     /// up-to-date new member could not give a copy to a member that needs one to continue.
-    private var copied = Stamp(rawValue: 0)
+    var copied = Stamp(rawValue: 0)
     /// The last durable sync point.
-    private var safe: SyncPoint
+    private(set) var safe: SyncPoint
     /// All writes that `safe.claim` covers are at or before this position.
     private var claimAt: UInt64 = 0
 
@@ -127,12 +133,12 @@ public struct Replica: Sendable {
     public private(set) var outbox: [Entry]
     /// The size of the outbox in bytes.
     public private(set) var outboxBytes = 0
-    private var outboxStart: UInt64 = 0
-    private var published: UInt64 = 0
+    private(set) var outboxStart: UInt64 = 0
+    var published: UInt64 = 0
     private var lastPublishedMs: Int64 = 0
 
     public private(set) var stored: Mark
-    private var storedSequence: UInt64
+    private(set) var storedSequence: UInt64
     /// The last sequence that was read or written. The next append expects it.
     private var lastSequence: UInt64
     /// The batch on its way to `E`. It is resent unchanged until the outcome is known.
@@ -163,7 +169,11 @@ public struct Replica: Sendable {
     public private(set) var isRepeating: Bool
 
     /// The copy being received, and whether it names an epoch that is new to this node.
-    private var copying: (head: CopyHead, isNewEpoch: Bool)?
+    var copying: (head: CopyHead, isNewEpoch: Bool)?
+
+    /// nil without a map.
+    var spread: Spread?
+    var reporting = Reporting()
 
     /// Batches end after the entry that reaches this size.
     public var batchBytesMax = Replica.fullBytes
@@ -174,13 +184,15 @@ public struct Replica: Sendable {
     public var heartbeatMs: Int64 = 500
 
     /// A new node accepts no changes and no writes until it has its first copy.
-    public private(set) var isNew: Bool
-    public private(set) var horizon = Stamp(rawValue: 0)
+    public internal(set) var isNew: Bool
+    public internal(set) var horizon = Stamp(rawValue: 0)
+    /// Tombstones up to here were dropped in this run. It lags behind a horizon that a copy brought.
+    private(set) var dropped = Stamp(rawValue: 0)
     /// A relay brings old tombstones that a complete member may lack. So a stamp becomes the
     /// horizon only when all members have also passed the claims that followed those relays.
     private var nextHorizon: (stamp: Stamp, newestClaim: Stamp)?
 
-    private var last: UInt64 { outboxStart + UInt64(outbox.count) }
+    var last: UInt64 { outboxStart + UInt64(outbox.count) }
 
     /// The last change of this node's chain.
     public var end: Mark { Mark(epoch, last) }
@@ -227,7 +239,8 @@ public struct Replica: Sendable {
         isNew = recovered.isNew
         isRepeating = recovered.repeats
         if recovered.owesRelay { relay = .wanted }
-        horizon = recovered.horizon
+        horizon = max(recovered.horizon, recovered.holdings?.floor ?? recovered.horizon)
+        spread = recovered.holdings.map(Spread.init)
         safe = recovered.point
         copied = recovered.copied
         safe.complete = max(safe.complete, copied)
@@ -273,7 +286,7 @@ public struct Replica: Sendable {
     // MARK: Relays
 
     /// Schedules a relay, which resends every record that some member may lack.
-    private mutating func oweRelay(_ records: inout some Records) {
+    mutating func oweRelay(_ records: inout some Records) {
         records.keepRelay(true)
         relay = relay == .running || relay == .again ? .again : .wanted
     }
@@ -314,6 +327,7 @@ public struct Replica: Sendable {
             others: isLeft || isRelaying ? nil : others)
         point.reserved = max(safe.reserved, ahead)
         point.complete = max(safe.complete, copied)
+        beginReport()
         return point
     }
 
@@ -323,6 +337,7 @@ public struct Replica: Sendable {
     public mutating func synced(_ point: SyncPoint) {
         safe = point
         claimAt = last
+        endReport()
     }
 
     /// Whether this node has got back all changes that it lost in its last crash and that others
@@ -352,7 +367,9 @@ public struct Replica: Sendable {
             following = epochs
             followingAt = last
         }
-        if published < last || now - lastPublishedMs >= heartbeatMs {
+        if spread != nil {
+            sendParts(at: now, &outputs, records)
+        } else if published < last || now - lastPublishedMs >= heartbeatMs {
             repeat {
                 // Changes already in `E` are not published live.
                 let batch = batch(after: max(published, outboxStart))
@@ -364,6 +381,7 @@ public struct Replica: Sendable {
         store(at: now, &outputs, &records)
         for member in members.keys.sorted() { fetch(member, at: now, &outputs) }
         moveHorizon(&records)
+        releaseReport()
         return outputs
     }
 
@@ -373,8 +391,8 @@ public struct Replica: Sendable {
     }
 
     /// Republishes changes that a member missed and that `E` lacks, for example while there is no
-    /// majority.
-    public func resend(after mark: Mark) -> [Output] {
+    /// majority. They are not filtered, because the member may have a newer map.
+    public func resend(after mark: Mark, to member: Origin) -> [Output] {
         // Changes older than the outbox have to be read from `E` first.
         var position = mark.epoch == epoch ? mark.position : 0
         guard position >= outboxStart else { return [] }
@@ -382,16 +400,16 @@ public struct Replica: Sendable {
         while position < published, outputs.count < Replica.resentBatchesMax {
             let batch = batch(after: position)
             position = batch.last
-            outputs.append(.publish(batch))
+            outputs.append(spread == nil ? .publish(batch) : .send(batch, to: member))
         }
         return outputs
     }
 
-    private func batch(after position: UInt64) -> Batch {
+    func batch(after position: UInt64, isEmpty: Bool = false) -> Batch {
         let first = Int(position - outboxStart)
         var end = first
         var bytes = 0
-        while end < outbox.count, bytes < batchBytesMax {
+        while end < outbox.count, bytes < batchBytesMax, !isEmpty {
             bytes += outbox[end].size
             end += 1
         }
@@ -402,7 +420,8 @@ public struct Replica: Sendable {
             claim: last >= claimAt && !isRepeating ? safe.claim : Stamp(rawValue: 0),
             complete: last >= claimAt ? safe.complete : Stamp(rawValue: 0),
             following: last >= followingAt ? following : [:],
-            stored: stored, storedSequence: storedSequence)
+            stored: stored, storedSequence: storedSequence,
+            filter: spread.map { Batch.Filter(tables: $0.tables) })
     }
 
     private mutating func store(
@@ -468,6 +487,8 @@ public struct Replica: Sendable {
     }
 
     private mutating func moveHorizon(_ records: inout some Records) {
+        // A gainer needs the tombstones that meet the late pieces of its copy.
+        if spread?.hasGainers == true, flaw != .tombstonesDropInCopy { return }
         var lowest = safe.complete
         if flaw != .tombstonesDropEarly {
             for member in members.values { lowest = min(lowest, member.complete) }
@@ -475,6 +496,7 @@ public struct Replica: Sendable {
         if let next = nextHorizon {
             guard lowest > next.newestClaim else { return }
             horizon = max(horizon, next.stamp)
+            dropped = horizon
             records.dropTombstones(upTo: horizon)
         }
         nextHorizon = lowest > horizon ? (lowest, newestClaim) : nil
@@ -541,10 +563,9 @@ public struct Replica: Sendable {
                     // Skip a splice that the claim covers. It was already applied or sent whole, or
                     // was lost in a crash.
                     if entry.isSplice, entry.stamp <= member.cursor.claim { continue }
-                    clock.restore(entry.stamp)
-                    records.merge(entry)
+                    merge(entry, of: batch, &records)
                 }
-            } else if !take(batch, &records) {
+            } else if !take(batch, isStored: true, &records) {
                 // `E` gets the whole chain, so a gap means that the missing changes were trimmed.
                 members[origin]?.needsCopy = true
                 break
@@ -558,6 +579,7 @@ public struct Replica: Sendable {
         members[origin] = nil
         oweRelay(&records)
         records.dropCursor(of: origin)
+        spread?.forget(origin)
     }
 
     private mutating func readOwn(
@@ -591,7 +613,7 @@ public struct Replica: Sendable {
     /// Handles a live message.
     public mutating func receiveLive(_ batch: Batch, _ records: inout some Records) {
         guard !isNew, let member = members[batch.origin], !member.isLeaving else { return }
-        if take(batch, &records) {
+        if take(batch, isStored: false, &records) {
             records.keep(members[batch.origin]!.cursor, of: batch.origin)
         } else {
             members[batch.origin]?.hasGap = true
@@ -599,7 +621,9 @@ public struct Replica: Sendable {
     }
 
     /// Applies a batch of a member's chain. False: an earlier batch is missing.
-    private mutating func take(_ batch: Batch, _ records: inout some Records) -> Bool {
+    private mutating func take(_ batch: Batch, isStored: Bool, _ records: inout some Records)
+        -> Bool
+    {
         guard var member = members[batch.origin] else { return true }
         let reached = member.cursor.reached
         let mark = member.cursor.mark
@@ -610,6 +634,7 @@ public struct Replica: Sendable {
         }
         let position = member.cursor.mark.position
         guard batch.previous <= position || flaw == .gapIgnored else { return false }
+        if batch.last > position, omitsNeededEntries(batch) { return false }
         // The member lost changes that perhaps only this node has. Relay them in our chain before
         // announcing there that we follow the new epoch.
         if batch.epoch > mark.epoch, reached.epoch > 0, flaw != .lostTailIgnored {
@@ -622,18 +647,23 @@ public struct Replica: Sendable {
             begin(Mark(batch.epoch, batch.last), of: batch.origin, &records)
         }
         member.cursor.begun = members[batch.origin]!.cursor.begun
-        let known = Int(clamping: Int64(position) - Int64(batch.previous))
+        // The entries of a filtered batch have no positions, so known ones are merged again.
+        var known = Int(clamping: Int64(position) - Int64(batch.previous))
+        if batch.filter?.omits == true, batch.last > position { known = 0 }
         for entry in batch.entries.dropFirst(max(0, known)) {
             // A member repeats its outbox after a crash. A record up to the horizon may have been
             // deleted since, and its tombstone dropped. An eviction has its record's old stamp.
             guard entry.stamp > horizon || entry.isTombstone else { continue }
-            clock.restore(entry.stamp)
-            records.merge(entry)
+            merge(entry, of: batch, &records)
         }
         if batch.last >= position {
             member.cursor.mark.position = batch.last
-            member.cursor.claim = max(member.cursor.claim, batch.claim)
-            member.complete = max(member.complete, batch.complete)
+            if spread == nil {
+                member.cursor.claim = max(member.cursor.claim, batch.claim)
+                member.complete = max(member.complete, batch.complete)
+            } else {
+                takeStoredClaim(of: batch, isStored: isStored, into: &member, &records)
+            }
             member.follows = max(member.follows, batch.following[origin] ?? 0)
             member.hasGap = false
             member.needsCopy = false
@@ -645,105 +675,17 @@ public struct Replica: Sendable {
         return true
     }
 
-    private func epoch(of origin: Origin) -> UInt32 {
+    func epoch(of origin: Origin) -> UInt32 {
         members[origin]?.cursor.reached.epoch ?? 0
     }
 
-    private mutating func begin(
+    mutating func begin(
         _ mark: Mark, of origin: Origin, _ records: inout some Records
     ) {
         guard var cursor = members[origin]?.cursor, cursor.begun < mark else { return }
         cursor.begun = mark
         members[origin]?.cursor = cursor
         records.keep(cursor, of: origin)
-    }
-
-    // MARK: Copies
-
-    /// The header for a copy whose records are read from now on; nil if this node has nothing to
-    /// give yet.
-    public func copyHead() -> CopyHead? {
-        if isNew { return nil }
-        var cursors = members.filter { !$0.value.isLeaving }.mapValues(\.cursor)
-        cursors[origin] = Cursor()
-        cursors[origin]?.mark = Mark(epoch, last)
-        cursors[origin]?.sequence = storedSequence
-        cursors[origin]?.claim = safe.claim
-        return CopyHead(complete: safe.complete, horizon: horizon, cursors: cursors)
-    }
-
-    /// Starts receiving a member's copy. Returns false if merging it would be unsafe.
-    public mutating func begin(_ copy: CopyHead, _ records: inout some Records) -> Bool {
-        // Tombstones up to the horizon are gone here. An older copy would bring the deleted records
-        // back.
-        guard copy.complete >= horizon || flaw == .oldCopyMerged else { return false }
-        // A copy from a member's earlier epoch may hold changes that the member has since lost,
-        // with no sign that other nodes lack them.
-        for (origin, cursor) in copy.cursors where cursor.mark.epoch < epoch(of: origin) {
-            return false
-        }
-        let isNewEpoch = copy.cursors.contains { origin, cursor in
-            epoch(of: origin) > 0 && cursor.mark.epoch > epoch(of: origin)
-        }
-        // Records of a copy that was interrupted may exist on this node alone.
-        if copying != nil { oweRelay(&records) }
-        copying = (copy, isNewEpoch)
-        for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
-            // Records are read after the header, so they may come from any later position in the
-            // epoch.
-            begin(Mark(cursor.reached.epoch, .max), of: origin, &records)
-        }
-        return true
-    }
-
-    /// Merges some records of the copy, in any order. False: the copy is out of date and has ended.
-    public mutating func take(copied entries: [Entry], _ records: inout some Records) -> Bool {
-        guard let head = copying?.head else { return false }
-        // A member has restarted or left since the copy began. A late chunk may hold a write that
-        // all other nodes have lost.
-        for (member, cursor) in head.cursors where member != origin {
-            if members[member] != nil, epoch(of: member) <= cursor.reached.epoch { continue }
-            copying = nil
-            oweRelay(&records)
-            return false
-        }
-        // The horizon may have moved since the copy began. Everything up to it is here already, or
-        // was deleted and its tombstone dropped.
-        for entry in entries where entry.stamp > horizon || flaw == .oldCopyMerged {
-            clock.restore(entry.stamp)
-            records.merge(entry)
-        }
-        return true
-    }
-
-    /// Call once the whole copy has arrived.
-    public mutating func finishCopy(_ records: inout some Records) {
-        guard let (copy, isNewEpoch) = copying else { return }
-        copying = nil
-        var hasOtherEpoch = false
-        for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
-            guard let member = members[origin] else { continue }
-            // Different epochs mean that the member has restarted. The node with the older epoch
-            // may hold writes that the member lost.
-            let epoch = member.cursor.mark.epoch
-            if epoch > 0, epoch != cursor.mark.epoch { hasOtherEpoch = true }
-            guard cursor.mark > member.cursor.mark, !member.isLeaving else { continue }
-            var cursor = cursor
-            cursor.begun = max(cursor.begun, member.cursor.begun)
-            members[origin]?.cursor = cursor
-            members[origin]?.needsCopy = false
-            members[origin]?.hasGap = false
-            records.keep(cursor, of: origin)
-        }
-        copied = max(copied, copy.complete)
-        if isNew {
-            isNew = false
-            clock.restore(newestClaim)
-            horizon = copy.horizon
-            records.dropTombstones(upTo: horizon)
-            records.keepJoined(complete: copied)
-        }
-        if isNewEpoch || hasOtherEpoch { oweRelay(&records) }
     }
 
     // MARK: Members

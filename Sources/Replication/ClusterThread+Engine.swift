@@ -152,6 +152,7 @@ extension ClusterThread {
         for output in outputs {
             switch output {
             case .publish(let batch): link?.publish("l.\(batch.origin)", batch.packed)
+            case .send(let batch, let member): link?.publish("m.\(member)", batch.packed)
             case .append(let batch, let expected):
                 link?.append(
                     "e.\(batch.origin)", batch.packed, expecting: expected,

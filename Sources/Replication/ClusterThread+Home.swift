@@ -119,7 +119,7 @@ extension ClusterThread {
         case .farewell:
             members.add(sender, at: nil)
             strong.group.expectHandover(at: nowMs)
-        case .resend(let mark): carryOut(replica?.resend(after: mark) ?? [])
+        case .resend(let mark): carryOut(replica?.resend(after: mark, to: sender) ?? [])
         case .claimTurn(let since): strong.turns.claimed(by: sender, since: since, at: nowMs)
         case .synced(let sequence): strong.synced[sender] = sequence
         case .regroup(let membership, let stamp): regroup(as: membership, after: stamp)

@@ -77,6 +77,8 @@ public struct EventualTrial {
     private var nextOrigin: Origin = 1
     private var trimmed: Set<Origin> = []
     private var isMended = false
+    /// A node has sent what only a node with a map may send.
+    private var isFiltering = false
     private var counts = Counts()
     private var tell: ((String) -> Void)?
 
@@ -347,10 +349,12 @@ public struct EventualTrial {
         for output in outputs {
             switch output {
             case .publish(let batch):
+                if batch.filter != nil { isFiltering = true }
                 guard !nodes[index].isCut else { continue }
                 for other in nodes.indices where other != index {
                     if isMended || !random.once(in: 5) { flights.append(.live(other, batch)) }
                 }
+            case .send: isFiltering = true
             case .append(let batch, let expected):
                 flights.append(.append(index, run: run, batch, expecting: expected))
             case .read(let origin, let sequence):
@@ -480,6 +484,7 @@ public struct EventualTrial {
     }
 
     private func compare() throws(Finding) {
+        if isFiltering { throw finding("a node without a map filtered its chain") }
         guard Set(writes.map(\.entry.stamp.rawValue)).count == writes.count else {
             throw finding("two writes have the same stamp")
         }

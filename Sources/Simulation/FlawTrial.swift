@@ -7,7 +7,8 @@ extension Flaw {
         let flaw = isPlanted ? self : nil
         switch self {
         case .pointerMovesEarly, .gapIgnored, .lostTailIgnored, .tombstonesDropEarly, .stampsReused,
-            .oldCopyMerged, .mergedByArrival, .spliceUnconfirmed:
+            .oldCopyMerged, .mergedByArrival, .spliceUnconfirmed, .maskUnchecked, .gainWithoutCover,
+            .readyBeforeSync, .leftoversKept, .tombstonesDropInCopy, .sweptAboveHorizon:
             _ = try EventualTrial.run(seed: seed, flaw: flaw)
         case .answeredEarly, .readsOwnState, .unknownTakenForRefused, .ownMessageNotKnown,
             .trimmedUnsynced:

@@ -1,0 +1,368 @@
+public import Keyspace
+
+/// What the host does so that groups come and go.
+public enum Move: Sendable {
+    /// Asks a holder for a copy. A host that is busy with another copy ignores it.
+    case copy(CopyRequest, from: Origin)
+    /// Removes these groups' records and tombstones up to the stamp, without event or message, and
+    /// so that no restart after the next sync brings them back. Then the host calls `swept`.
+    case sweep(GroupSet, upTo: Stamp)
+    /// A sync now would let the planner go on sooner.
+    case sync
+}
+
+/// Some groups on their way to this node.
+///
+/// From the start of a gain no batch may omit their entries. So the node lacks only what stands
+/// before its cursors of that moment, and a copy from a holder that has come as far brings that.
+struct Gain: Sendable {
+    enum Stage { case asking, sweepDue, sweeping, copying }
+
+    /// A member's cursor at the start.
+    struct Start {
+        var mark: Mark
+        /// A claim from an earlier epoch, whose changes the new epoch may still be repeating.
+        var oldClaim: Stamp
+    }
+
+    var request: CopyRequest
+    /// This node itself, for groups that have lost all holders and begin empty.
+    var source: Origin
+    var starts: [Origin: Start] = [:]
+    var stage = Stage.asking
+    var hasMoved = false
+    var movedMs: Int64
+    var askDueMs: Int64
+}
+
+/// The reports that are on their way to the disk, and then to `E`.
+struct Reporting: Sendable {
+    var syncing: (report: Report, tables: UInt64?)?
+    var synced: (report: Report, position: UInt64)?
+    var released: Report?
+    var fullUntilMs: Int64?
+    var marks: [Origin: Mark] = [:]
+}
+
+/// A node's side of the moves: it adopts maps, gains groups, sweeps those that it has lost, and
+/// reports to the planner.
+extension Replica {
+    /// Time for the others to adopt a map. A gain that began sooner would refuse their batches.
+    private static let gainDelayMs: Int64 = 200
+    private static let askEveryMs: Int64 = 200
+    /// After this time a holder that does not hear all living members may give the copy too.
+    private static let askPatienceMs: Int64 = 2000
+    private static let askSilenceMs: Int64 = 4000
+    private static let copySilenceMs: Int64 = 10_000
+    /// A sweep reads all records.
+    private static let sweepEveryMs: Int64 = 2000
+    private static let fullMs: Int64 = 600_000
+
+    /// Takes a newer map. Entries of the strong log may be dropped only under a map that was passed here.
+    public mutating func adopt(_ map: Placement, _ records: inout some Records) {
+        guard map.number > spread?.holdings.map.number ?? 0 else { return }
+        let kept = map.kept(by: origin)
+        if spread == nil {
+            var holdings = Holdings(map: map, whole: isNew ? [] : .all, kept: .all)
+            holdings.firm = members.mapValues(\.cursor.mark)
+            spread = Spread(holdings)
+        } else if map.exceptions != spread!.holdings.map.exceptions {
+            changeTables(to: map, &records)
+        }
+        let lost = spread!.holdings.kept.subtracting(kept)
+        for group in lost.intersection(whole) where group < map.groups.count {
+            spread!.spoiledAt[group] = map.number
+        }
+        spread!.holdings.map = map
+        spread!.holdings.kept = kept
+        spread!.holdings.whole = whole.intersection(kept)
+        spread!.readMap()
+        if !lost.isEmpty { lose(lost, &records) }
+        for member in spread!.unsent.keys { spread!.unsent[member]?.sentMs = .min / 2 }
+        spread!.gainDueMs = nil
+        spread!.wantsSync = true
+        records.keep(spread!.holdings)
+    }
+
+    private mutating func changeTables(to map: Placement, _ records: inout some Records) {
+        let old = spread!.holdings.map
+        // A table stops being spread while it is empty, but a write may race with the map.
+        let changed = old.exceptions.symmetricDifference(map.exceptions)
+        if changed.contains(where: { old.isSpread(.shared, table: $0) }) { oweRelay(&records) }
+        if copying?.head.part != nil { interruptCopy(&records) }
+        spread!.gain = nil
+        spread!.unsent = [:]
+        spread!.reaches = [:]
+        spread!.strong = StrongRepair()
+        spread!.tablesSince = map.number
+        spread!.onDisk = .all
+        spread!.lastSweep.groups = []
+        noteLeftovers()
+    }
+
+    private mutating func lose(_ groups: GroupSet, _ records: inout some Records) {
+        spread!.leftovers.formUnion(groups)
+        spread!.lastSweep.groups.subtract(groups)
+        spread!.strong.forget(groups)
+        spread!.reaches = spread!.reaches.mapValues {
+            $0.map {
+                Spread.Reach(
+                    groups: $0.groups.subtracting(groups), cursor: $0.cursor, firm: $0.firm)
+            }
+        }
+        copying?.head.part?.whole.subtract(groups)
+        spread!.gain?.request.groups.subtract(groups)
+        if spread!.gain?.request.groups.isEmpty == true { endGain(&records) }
+    }
+
+    /// Once a turn. `living` are the other members that this node hears, and `sequence` is how far
+    /// it has applied the strong log.
+    public mutating func tendMoves(
+        at now: Int64, living: Set<Origin>, reports: [Origin: Report], sequence: UInt64,
+        _ records: inout some Records
+    ) -> [Move] {
+        guard spread != nil, !isNew else { return [] }
+        var moves: [Move] = []
+        spread!.strong.sequence = sequence
+        if now >= reporting.fullUntilMs ?? now { reporting.fullUntilMs = nil }
+        reporting.marks = [:]
+        for (origin, member) in members where !living.contains(origin) {
+            reporting.marks[origin] = member.cursor.mark
+        }
+        if spread!.gain == nil { chooseGain(at: now, living, reports, sequence) }
+        tendGain(at: now, living, &moves, &records)
+        sweepLeftovers(at: now, &moves)
+        if spread!.wantsSync { moves.append(.sync) }
+        spread!.wantsSync = false
+        return moves
+    }
+
+    // MARK: Gains
+
+    /// Call when there is no room for the groups that this node gains.
+    public mutating func refuseGains(at now: Int64) { reporting.fullUntilMs = now + Self.fullMs }
+
+    private mutating func chooseGain(
+        at now: Int64, _ living: Set<Origin>, _ reports: [Origin: Report], _ sequence: UInt64
+    ) {
+        let holdings = spread!.holdings
+        let missing = holdings.kept.subtracting(holdings.whole).subtracting(spread!.onDisk)
+        spread!.gainDueMs = spread!.gainDueMs ?? now + Self.gainDelayMs
+        guard !missing.isEmpty, now >= spread!.gainDueMs!, reporting.fullUntilMs == nil else {
+            return
+        }
+        spread!.gainDueMs = now + Self.askEveryMs
+        var offers: [Origin: GroupSet] = [:]
+        for group in missing {
+            for source in sources(of: holdings.map.groups[group], living, reports) {
+                offers[source, default: []].insert(group: group)
+            }
+        }
+        guard let (source, groups) = offers.max(by: { ($0.1.count, $0.0) < ($1.1.count, $1.0) })
+        else { return spread!.failed = [] }
+        spread!.gainCount += 1
+        let request = CopyRequest(
+            groups: groups, isGain: true, ticket: UInt64(epoch) << 32 | UInt64(spread!.gainCount),
+            map: holdings.map.number, sequence: sequence)
+        var gain = Gain(request: request, source: source, movedMs: now, askDueMs: now)
+        for (origin, member) in members {
+            let isOld = holdings.firm[origin]?.epoch != member.cursor.mark.epoch
+            gain.starts[origin] = Gain.Start(
+                mark: member.cursor.mark, oldClaim: isOld ? member.cursor.claim : Stamp(rawValue: 0)
+            )
+        }
+        if source == origin { gain.stage = .sweepDue }
+        spread!.gain = gain
+    }
+
+    /// The living holders that have the most changes of the group's silent members. Such a holder
+    /// may be the only one with a write that it confirmed.
+    private func sources(
+        of group: Placement.Group, _ living: Set<Origin>, _ reports: [Origin: Report]
+    ) -> [Origin] {
+        let all = group.sources
+        if all.isEmpty { return group.primary == origin ? [origin] : [] }
+        var best = all.filter { living.contains($0) && !spread!.failed.contains($0) }
+        for silent in all where !living.contains(silent) {
+            let marks = best.map { reports[$0]?.marks[silent] ?? Mark(0, 0) }
+            best = zip(best, marks).filter { $1 == marks.max() }.map(\.0)
+        }
+        return best
+    }
+
+    private mutating func tendGain(
+        at now: Int64, _ living: Set<Origin>, _ moves: inout [Move], _ records: inout some Records
+    ) {
+        guard var gain = spread!.gain else { return }
+        if gain.hasMoved || isSweeping { gain.movedMs = now }
+        gain.hasMoved = false
+        let silenceMs = gain.stage == .asking ? Self.askSilenceMs : Self.copySilenceMs
+        guard now - gain.movedMs < silenceMs, reporting.fullUntilMs == nil,
+            gain.source == origin || living.contains(gain.source)
+        else { return endGain(&records) }
+        if gain.stage == .asking, now >= gain.askDueMs {
+            gain.askDueMs = now + Self.askEveryMs
+            let isPatient = now - gain.movedMs < Self.askPatienceMs
+            for (origin, start) in gain.starts {
+                gain.request.marks[origin] =
+                    isPatient && living.contains(origin) ? start.mark : leastMark(of: origin, start)
+            }
+            moves.append(.copy(gain.request, from: gain.source))
+        } else if gain.stage == .sweepDue, spread!.sweeping == nil {
+            // Up to the horizon the holder has every record. What else is here was deleted.
+            gain.stage = .sweeping
+            spread!.sweeping = gain.request.groups
+            moves.append(
+                .sweep(
+                    gain.request.groups, upTo: flaw == .leftoversKept ? Stamp(rawValue: 0) : horizon
+                ))
+        }
+        spread!.gain = gain
+        if gain.source == origin, gain.stage == .copying {
+            makeWhole(gain.request.groups, &records)
+        }
+    }
+
+    /// How far a holder must have a member's chain. This node can read the rest again.
+    private func leastMark(of member: Origin, _ start: Gain.Start) -> Mark {
+        min(start.mark, spread!.holdings.firm[member] ?? Mark(0, 0))
+    }
+
+    /// Whether a copy with this header has all that the gain lacks.
+    func coversGain(_ head: CopyHead) -> Bool {
+        guard let gain = spread?.gain, head.part?.ticket == gain.request.ticket,
+            head.cursors.count == members.count + 1, head.cursors[origin] != nil
+        else { return false }
+        return members.allSatisfy { origin, member in
+            guard let start = gain.starts[origin], let theirs = head.cursors[origin],
+                !member.isLeaving
+            else { return false }
+            let epochs = [theirs.mark, theirs.reached, member.cursor.reached].map(\.epoch)
+            let hasCome =
+                theirs.mark >= leastMark(of: origin, start) && theirs.claim >= start.oldClaim
+            return epochs.allSatisfy { $0 == start.mark.epoch }
+                && (hasCome || flaw == .gainWithoutCover)
+        }
+    }
+
+    mutating func beginGain(_ head: CopyHead, _ records: inout some Records) {
+        spread!.gain?.stage = .sweepDue
+        // The holder has dropped the tombstones that would meet an older entry of a chain.
+        horizon = max(horizon, head.horizon)
+        spread!.holdings.floor = horizon
+        records.keep(spread!.holdings)
+    }
+
+    mutating func finishGain(_ head: CopyHead, _ records: inout some Records) {
+        guard coversGain(head), let gain = spread?.gain, gain.stage == .copying else {
+            return failGain()
+        }
+        for (origin, start) in gain.starts.sorted(by: { $0.key < $1.key })
+        where flaw != .gainWithoutCover {
+            guard let theirs = head.cursors[origin], theirs.mark < start.mark,
+                var cursor = members[origin]?.cursor
+            else { continue }
+            // Only the origin, which is silent, is sure to have the changes in between.
+            let firm = spread!.holdings.firm[origin] ?? Mark(0, 0)
+            spread!.add(
+                Spread.Reach(groups: whole, cursor: cursor, firm: firm), of: origin,
+                beyond: theirs.mark)
+            cursor.mark = theirs.mark
+            cursor.sequence = min(cursor.sequence, theirs.sequence)
+            members[origin]?.cursor = cursor
+            members[origin]?.pending = nil
+            records.keep(cursor, of: origin)
+        }
+        if head.part?.asked != gain.request.groups { noteLeftovers() }
+        makeWhole(gain.request.groups, &records)
+    }
+
+    private mutating func makeWhole(_ groups: GroupSet, _ records: inout some Records) {
+        spread!.holdings.whole.formUnion(groups)
+        spread!.gain = nil
+        spread!.failed = []
+        spread!.wantsSync = true
+        records.keep(spread!.holdings)
+    }
+
+    private mutating func endGain(_ records: inout some Records) {
+        if copying?.head.isGain == true { interruptCopy(&records) } else { failGain() }
+    }
+
+    mutating func failGain() {
+        if let gain = spread!.gain.take() { spread!.failed.insert(gain.source) }
+    }
+
+    // MARK: Sweeps
+
+    /// A gain is removing old records, so no piece of its copy may be merged yet.
+    public var isSweeping: Bool {
+        guard let stage = spread?.gain?.stage else { return false }
+        return stage == .sweepDue || stage == .sweeping
+    }
+
+    /// Call when the host has merged records of groups in which this node may have no role.
+    public mutating func noteLeftovers() { spread?.leftovers = .all }
+
+    /// Records above the horizon stay, hidden: this node may have to send them again.
+    private mutating func sweepLeftovers(at now: Int64, _ moves: inout [Move]) {
+        let (holdings, last) = (spread!.holdings, spread!.lastSweep)
+        let groups = spread!.leftovers.subtracting(holdings.kept).subtracting(spread!.onDisk)
+        guard !groups.isEmpty, spread!.sweeping == nil, now - last.atMs >= Self.sweepEveryMs,
+            horizon > last.upTo || !groups.isSubset(of: last.groups)
+        else { return }
+        spread!.sweeping = groups
+        spread!.leftovers.subtract(groups)
+        spread!.lastSweep = (groups, horizon, now)
+        moves.append(
+            .sweep(groups, upTo: flaw == .sweptAboveHorizon ? Stamp(rawValue: .max) : horizon))
+    }
+
+    /// The sweep has ended. `isClean`: no record of its groups is left.
+    public mutating func swept(isClean: Bool) {
+        guard let groups = spread?.sweeping.take() else { return }
+        if !isClean { spread!.leftovers.formUnion(groups) }
+        if spread!.gain?.stage == .sweeping { spread!.gain?.stage = .copying }
+    }
+
+    // MARK: Reports
+
+    /// nil until the first sync of this run.
+    public var report: Report? {
+        var report = flaw == .readyBeforeSync ? presentReport : reporting.released
+        report?.isFull = reporting.fullUntilMs != nil
+        report?.marks = reporting.marks
+        return report
+    }
+
+    private var presentReport: Report {
+        var report = Report(number: spread?.holdings.map.number ?? 0, whole: whole)
+        report.isNew = isNew
+        if let spread {
+            report.isSwept = spread.sweeping == nil && spread.leftovers.isSubset(of: whole)
+        }
+        return report
+    }
+
+    mutating func beginReport() {
+        let report = presentReport
+        reporting.syncing = (report, spread?.tables)
+        spread?.onDisk.formUnion(report.whole)
+    }
+
+    mutating func endReport() {
+        guard let (report, tables) = reporting.syncing.take() else { return }
+        if tables == spread?.tables { spread?.onDisk = report.whole }
+        if reporting.synced == nil, !isRepeating { reporting.synced = (report, last) }
+    }
+
+    /// A report waits until `E` has the writes from before its map. A holder that the planner then
+    /// drops is not the only other member that has one of them.
+    mutating func releaseReport() {
+        guard let (report, position) = reporting.synced, isFenced, outboxStart >= position else {
+            return
+        }
+        reporting.released = report
+        reporting.synced = nil
+    }
+}
