@@ -24,7 +24,9 @@ private let allowedFolders: [String: [String]] = [
     // Records are fetched while the driver still has the batch; events are sent without a copy.
     "transport.driver": ["Commit", "HTTP", "Live"],
 
-    "peers.exchange": ["Operations"], "peers.leaseWaiters": ["RESP"], "peers.isNew": ["Start"],
+    "peers.exchange": ["Operations", "Spread"], "peers.leaseWaiters": ["RESP"],
+    "peers.isNew": ["Start"],
+    "peers.flows": ["Spread"], "peers.hasQueued": ["Spread"], "peers.passing": ["HTTP", "Spread"],
     "transactions.activeWriters": ["Commit"], "transactions.blocksAllWriters": ["Commit"],
     "transactions.blocksLongWriters": ["Commit", "RESP"], "transactions.longWriters": ["Commit"],
     "transactions.locks": ["Member", "RESP"], "transactions.unlockedKeys": ["RESP"],
@@ -40,6 +42,7 @@ private let allowedFolders: [String: [String]] = [
     "live.publisher": ["Mail"],
 
     "accounts.authenticator": [], "accounts.rates": ["WebSocket"],
+    "accounts.grants": ["Spread"],
     "accounts.service": ["Start"], "accounts.keyRing": ["Member"],
 
     // Route handlers need the request's head and a buffer to decode its target.

@@ -68,6 +68,8 @@ struct PassedAnswer {
     var tag: (version: UInt64, stamp: Stamp)?
     var extras: AnswerExtras
     var body: [UInt8]
+    /// Set on arrival, in place of `extras.quotaOwner`.
+    var usage: Quota.Amount? = nil
 }
 
 extension Packer {
@@ -164,6 +166,9 @@ extension Shard {
         packer.put(extras.headLength)
         packer.put(optional: extras.valueType.map { unsafe Array(types.text($0)) })
         packer.put(answer.body)
+        let usage = store.limits.quota?.used(by: RecordOwner(rawValue: extras.quotaOwner))
+        packer.put(Int64(usage?.keys ?? -1))
+        packer.put(Int64(usage?.bytes ?? -1))
     }
 
     mutating func takeAnswer(_ from: inout Unpacker) -> PassedAnswer {
@@ -174,9 +179,12 @@ extension Shard {
         extras.heldCoding = ContentCoding(rawValue: from.take(UInt8.self)) ?? .identity
         extras.headLength = from.take(UInt32.self)
         if let type = from.takeOptional() { extras.valueType = contentType(type) }
+        let body = from.takeBytes()
+        let usage = Quota.Amount(
+            keys: Int(from.take(Int64.self)), bytes: Int(from.take(Int64.self)))
         return PassedAnswer(
-            status: status, tag: hasTag ? (version, stamp) : nil, extras: extras,
-            body: from.takeBytes())
+            status: status, tag: hasTag ? (version, stamp) : nil, extras: extras, body: body,
+            usage: usage.keys < 0 ? nil : usage)
     }
 
     private mutating func contentType(_ text: [UInt8]) -> UInt16 {

@@ -10,7 +10,7 @@ final class Passing {
     struct Request {
         let bytes: [UInt8]
         let ticket: UInt64
-        /// The owner whose quota the reply shows; 0: none.
+        /// The owner whose quota the reply may show.
         let quotaOwner: UInt32
         let isWrite: Bool
     }
@@ -32,6 +32,8 @@ final class Passing {
     var tokens: [UInt32: Stamp] = [:]
     /// The token for the reply that is being written, if it is not this node's.
     var replyToken: Stamp?
+    /// For the same reply: what its client uses of the quota on the holder.
+    var replyUsage: Quota.Amount?
     /// The nodes that have said that they stop, and until when they are avoided.
     var stopping: [Origin: UInt64] = [:]
 }
@@ -83,7 +85,7 @@ extension Shard {
         let isWrite = work.kind != .get && work.kind != .check && work.kind != .listeners
         let request = Passing.Request(
             bytes: packed(work, addsTable: table == nil, token: token), ticket: ticket,
-            quotaOwner: isWrite ? work.asker.principal.rawValue : 0, isWrite: isWrite)
+            quotaOwner: work.asker.principal.rawValue, isWrite: isWrite)
         clientMemory.hold(request.bytes.count)
         let known = peers.passing.keys[name]
         let key = known ?? Passing.Key()
@@ -166,12 +168,12 @@ extension Shard {
             return refuse(request.ticket, Outcome.tooMuchHeld)
         }
         if request.isWrite { noteWrite(token, in: group) }
-        peers.passing.replyToken = token
-        defer { peers.passing.replyToken = nil }
+        (peers.passing.replyToken, peers.passing.replyUsage) = (token, answer.usage)
+        defer { (peers.passing.replyToken, peers.passing.replyUsage) = (nil, nil) }
         unsafe answer.body.withUnsafeBytes { body in
             var outcome = unsafe Outcome(status: answer.status, body: .made(body), tag: answer.tag)
             outcome.extras = answer.extras
-            outcome.extras.quotaOwner = request.quotaOwner
+            if answer.usage != nil { outcome.extras.quotaOwner = request.quotaOwner }
             sendAnswer(outcome, to: number, ticket: request.ticket)
         }
     }

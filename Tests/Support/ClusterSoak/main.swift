@@ -35,6 +35,7 @@ var counts = EventualTrial.Counts()
 var strong = StrongTrial.Counts()
 var home = HomeTrial.Counts()
 let tell: ((String) -> Void)? = seeds == 1 ? { print($0) } : nil
+var passed = PassTrial.Counts()
 var found = 0
 for seed in first..<first + seeds {
     do throws(Finding) {
@@ -46,6 +47,7 @@ for seed in first..<first + seeds {
         counts.add(try EventualTrial.run(seed: seed, tell: tell))
         strong.add(try StrongTrial.run(seed: seed))
         if seeds == 1 || seed % 20 == 0 { try FeedTrial.run(seed: seed) }
+        if seeds == 1 || seed % 10 == 0 { passed.add(try PassTrial.run(seed: seed)) }
     } catch {
         print("\(error)\n  replay: cluster-soak 1 \(seed)")
         found += 1
@@ -53,4 +55,5 @@ for seed in first..<first + seeds {
     }
 }
 print("\(seeds) seeds, \(found) findings\neventual: \(counts)\nstrong: \(strong)\nhome: \(home)")
+print("passed: \(passed)")
 exit(found == 0 ? 0 : 1)

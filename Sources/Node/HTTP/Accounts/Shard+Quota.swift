@@ -8,7 +8,7 @@ extension Shard {
     @inline(never)
     mutating func writeQuota(of owner: UInt32, into writer: inout ByteWriter) {
         guard let quota = store.limits.quota,
-            let used = quota.used(by: RecordOwner(rawValue: owner))
+            let used = peers.passing.replyUsage ?? quota.used(by: RecordOwner(rawValue: owner))
         else { return }
         let limit = quota.limit
         if limit.keys != .max {
