@@ -65,6 +65,8 @@ public enum PeerMessage: Equatable, Sendable {
     /// The receiver lists its clients' connections, or closes the one with this address.
     case askConnections(id: UInt64, closing: String?)
     case connections(id: UInt64, ConnectionRows)
+    /// The sender can work with a map. It adds its report once the cluster needs one.
+    case standing(zone: String, Report?)
 
     public func packed(from sender: Origin) -> [UInt8] {
         var packer = Packer()
@@ -142,6 +144,10 @@ public enum PeerMessage: Equatable, Sendable {
             packer.put(id)
             packer.put(UInt32(clamping: rows.count))
             packer.put(rows.text)
+        case .standing(let zone, let report):
+            packer.put(UInt8(30))
+            packer.put(zone)
+            report?.pack(into: &packer)
         }
         return packer.bytes
     }
@@ -187,6 +193,7 @@ public enum PeerMessage: Equatable, Sendable {
             note = .connections(
                 id: from.take(UInt64.self),
                 ConnectionRows(count: Int(from.take(UInt32.self)), text: from.takeBytes()))
+        case 30: note = .standing(zone: from.takeText(), from.left > 0 ? Report(from: &from) : nil)
         default: return nil
         }
         return from.isWhole ? (sender, note) : nil

@@ -143,7 +143,8 @@ public struct ClusterBootstrap {
     /// node has accepted all its options.
     public func open(
         _ exchange: ClusterExchange, _ cluster: ClusterFile?, signingKey: [UInt8],
-        options: @escaping @Sendable () -> Configuration
+        options: @escaping @Sendable () -> Configuration,
+        spreadExceptions: @escaping @Sendable () -> Set<[UInt8]>
     ) throws(SystemError) {
         try unsaved?.write(directory)
         guard let secret = configuration.clusterSecret else { return }
@@ -155,7 +156,7 @@ public struct ClusterBootstrap {
             engineListen: engineListen, engineAddress: Self.text(host, enginePort),
             engine: engine, signingKey: signingKey,
             rules: { [engineRule] in [engineRule] + options().sharedRules },
-            options: options,
+            options: options, spreadExceptions: spreadExceptions,
             silenceMaxMs: Int64(configuration.silenceMaxMs),
             heartbeatMs: Int64(configuration.memberHeartbeatMs))
         settings.join = configuration.join.map { "\($0)" }

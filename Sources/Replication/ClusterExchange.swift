@@ -73,6 +73,8 @@ public import Synchronization
         case topology
         /// The map has changed, or who is alive under it.
         case placement(Share?)
+        /// The shard answers `foundEmpty` if no node has a record of this table. Sent to shard 0.
+        case checkEmpty(table: [UInt8])
         /// An audit found this record to differ here, with the stamp `seen`.
         case mend(Entry, seen: Stamp, drops: Bool)
         /// The node is a single node again. Nothing waits for the cluster any longer.
@@ -85,6 +87,13 @@ public import Synchronization
         /// Everything up to this stamp is on the disk, and was sent.
         case synced(number: UInt64, Stamp)
         case walked(number: UInt64, [Entry], isEnd: Bool)
+        /// A slice of a sweep is done. `isClean`: it has left no record of the swept groups.
+        case swept(number: UInt64, isClean: Bool, isEnd: Bool)
+        /// The shard is at its memory limit while the node gains groups.
+        case noRoom
+        /// `CLUSTER RESHARD`, with the members' new weights.
+        case reshard([Origin: Int])
+        case foundEmpty(table: [UInt8])
         /// `POST /cluster/join`.
         case asked(JoinCall, body: [UInt8])
         case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
@@ -150,14 +159,16 @@ public import Synchronization
         self.shardWakers = shardWakers
         startsNew = cluster?.isNew ?? false
         startsAs = cluster?.origin ?? 0
-        view = Guarded(
-            cluster.map { _ in ClusterView(waitsFor: "it has not heard of the other members yet") })
+        var first = cluster.map { _ in ClusterView(waitsFor: "it has not heard of the other members yet") }
+        first?.share = cluster?.holdings.map { Share($0.map, me: cluster?.origin ?? 0, living: []) }
+        view = Guarded(first)
         shards = shardWakers.map { _ in Guarded([]) }
         unsafe hasParcels = .allocate(capacity: shardWakers.count)
         for shard in shardWakers.indices {
             unsafe (hasParcels + shard).initialize(to: Atomic(false))
         }
         waker = try Waker.make()
+        if let share = first?.share { sendAll(.placement(share)) }
     }
 
     /// Whether some member has not announced that it can work with a map.
@@ -285,6 +296,15 @@ public struct ClusterWalk: Sendable {
     public var number: UInt64
     public var after: Stamp
     public var origin: Origin?
+    public var scope = Scope.all
+
+    public enum Scope: Sendable {
+        case all
+        /// The records of spread tables in these groups, and perhaps those of the other tables.
+        case copy(GroupSet, withUnspread: Bool, Placement)
+        /// The records of spread tables in these groups are removed, unless they are newer.
+        case sweep(GroupSet, upTo: Stamp)
+    }
 }
 
 /// The cluster as `/membership`, `/ready` and the metrics show it.
@@ -312,6 +332,10 @@ public struct ClusterView: Sendable {
     public var trouble: StaticString?
     public var isClockFar = false
     var mayHaveOldMembers = false
+    /// The engines have agreed on nothing for some seconds.
+    public var isLogStalled = false
+    /// The bytes of the copies by which this node has gained groups.
+    public var movedBytes: UInt64 = 0
     /// How many members report that they are not well.
     public var behindCount = 0
     public var lostWrites: UInt64 = 0

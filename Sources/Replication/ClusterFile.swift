@@ -50,6 +50,8 @@ public struct ClusterFile: Equatable, Sendable {
     /// The node is the last survivor and runs as a single node. It keeps the key and the options,
     /// and tells former members of their removal.
     var isAlone = false
+    /// The map, and the groups that the disk has. An earlier version refuses a file with them.
+    var holdings: Holdings?
 
     // MARK: Starting again
 
@@ -67,6 +69,7 @@ public struct ClusterFile: Equatable, Sendable {
         found.isNew = isNew
         found.owesRelay = owesRelay || isNew && !cursors.isEmpty
         found.repeats = !isNew && epoch > 1
+        found.holdings = holdings
         return found
     }
 
@@ -99,6 +102,7 @@ public struct ClusterFile: Equatable, Sendable {
         packer.put(lock)
         packer.put(refusal)
         packer.put(isAlone)
+        holdings?.pack(into: &packer)
         return Self.signature + packer.bytes
     }
 
@@ -138,6 +142,10 @@ public struct ClusterFile: Equatable, Sendable {
             lock = from.takeText()
             refusal = from.takeText()
             isAlone = from.takeFlag()
+        }
+        if from.left > 0 {
+            guard let holdings = Holdings(from: &from) else { return nil }
+            self.holdings = holdings
         }
         guard from.isWhole, from.left == 0, origin > 0 else { return nil }
     }

@@ -10,6 +10,8 @@ struct Walking {
         /// Writes local changes from earlier runs into the chain again.
         case repeating
         case audit(AuditScan)
+        /// Removes the records of groups that this node does not keep.
+        case sweep(isClean: Bool)
         /// Sends a full copy to a member. The last chunk is kept for retransmission.
         case copy(inbox: String, next: UInt32, last: [UInt8])
     }
@@ -20,18 +22,24 @@ struct Walking {
     /// A slice has been requested and has not arrived yet.
     var isAsked = false
     var usedMs: Int64 = 0
+    /// What a copy promises to cover.
+    var head: CopyHead?
 }
 
 /// A full copy that this node is receiving from another member.
 struct Copying {
     var from: Origin
     var number: UInt64
+    /// Under a map: the groups that this node wants.
+    var request: CopyRequest?
     /// The next chunk to request; nil until the copy starts.
     var next: UInt32?
     var repeatMs: Int64
     var endMs: Int64
     /// The next chunk is requested only when the shards have room for it.
     var isPaused = false
+    /// The copy brings groups that are new to this node.
+    var isGain = false
     /// How far the copy covers the strong log.
     var agreed = GroupCopy(sequence: 0, entries: [])
 }
@@ -98,6 +106,10 @@ extension ClusterThread {
         case .audit(let scan):
             if isDone { walks[number] = nil }
             scanned(entries, for: scan, isDone: isDone)
+        case .sweep(let isClean):
+            guard isDone else { return }
+            walks[number] = nil
+            replica!.swept(isClean: isClean)
         case .repeating:
             write(entries)
             guard isDone else { return }
@@ -105,6 +117,11 @@ extension ClusterThread {
             replica!.repeated()
             hasDroppedOutbox = false
         case .copy(let inbox, let next, _):
+            guard walk.head.map(replica!.mayGive) ?? true else {
+                exchange.sendAll(.endWalk(number: number))
+                walks[number] = nil
+                return
+            }
             var packer = Packer()
             packer.put(Batch.format)
             packer.put(Kind.piece)
@@ -127,9 +144,17 @@ extension ClusterThread {
         if kind == Kind.begin {
             // Send the shards all records that the header covers before the scan reads any.
             flush()
-            guard from.isWhole, let head = replica!.copyHead() else { return }
+            let request = from.left > 0 ? CopyRequest(from: &from) : nil
+            guard from.isWhole,
+                let head = replica!.copyHead(for: request, sequence: journal.sequence)
+            else { return }
             let walk = walk(
-                .copy(inbox: inbox, next: 0, last: []), after: Stamp(rawValue: 0), origin: nil)
+                .copy(inbox: inbox, next: 0, last: []),
+                after: head.part?.after ?? Stamp(rawValue: 0), origin: nil)
+            walks[walk]!.head = head
+            if let part = head.part, let map = replica!.map {
+                walks[walk]!.request.scope = .copy(part.asked, withUnspread: !part.isGain, map)
+            }
             var packer = Packer()
             packer.put(Batch.format)
             packer.put(Kind.begin)
@@ -138,6 +163,7 @@ extension ClusterThread {
             head.pack(into: &packer)
             packer.put(journal.next.agreedSequence)
             packer.put(journal.next.agreedStamp)
+            head.part?.pack(into: &packer)
             link?.publish(inbox, packer.bytes)
             return
         }
@@ -155,11 +181,12 @@ extension ClusterThread {
 
     // MARK: Taking a copy
 
-    func askCopy(of origin: Origin) {
+    func askCopy(of origin: Origin, _ request: CopyRequest? = nil) {
         guard copying == nil else { return }
         lastTicket += 1
         copying = Copying(
-            from: origin, number: lastTicket, repeatMs: nowMs, endMs: nowMs + Self.repeatMs)
+            from: origin, number: lastTicket, request: request ?? replica?.copyRequest,
+ repeatMs: nowMs, endMs: nowMs + Self.repeatMs)
     }
 
     private func askBegin(_ copying: Copying) {
@@ -169,14 +196,17 @@ extension ClusterThread {
         packer.put(Batch.format)
         packer.put(Kind.begin)
         packer.put(copying.number)
+        copying.request?.pack(into: &packer)
         link?.publish("n.\(copying.from)", packer.bytes, replyTo: inbox)
     }
+
+    private var takesPieces: Bool { !isCrowded && replica?.isSweeping != true }
 
     private func askPiece() {
         guard let copying, let next = copying.next else { return }
         self.copying!.repeatMs = nowMs + Self.repeatMs
-        self.copying!.isPaused = isCrowded
-        if isCrowded { return }
+        self.copying!.isPaused = !takesPieces
+        guard takesPieces else { return }
         var packer = Packer()
         packer.put(Batch.format)
         packer.put(Kind.piece)
@@ -189,7 +219,7 @@ extension ClusterThread {
         guard let copying else { return }
         if copying.isPaused {
             self.copying!.endMs = nowMs + Self.silenceMs
-            if !isCrowded { askPiece() }
+            if takesPieces { askPiece() }
         } else if nowMs >= copying.endMs {
             // The source member went silent. The replica will ask another member.
             self.copying = nil
@@ -205,15 +235,18 @@ extension ClusterThread {
         guard from.take(UInt64.self) == copying.number else { return }
         if kind == Kind.begin, copying.next == nil {
             copying.number = from.take(UInt64.self)
-            let head = CopyHead(from: &from)
+            var head = CopyHead(from: &from)
             copying.agreed = GroupCopy(
                 sequence: from.take(UInt64.self),
                 entries: [Entry(key: [], value: [], stamp: from.takeStamp())])
+            if from.left > 0 { head.part = CopyHead.Part(from: &from) }
+            defer { publishShare() }
             guard from.isWhole, replica!.begin(head, &journal) else {
                 self.copying = nil
                 return
             }
             copying.next = 0
+            copying.isGain = head.part?.isGain == true
             copying.endMs = nowMs + Self.silenceMs
             self.copying = copying
             return askPiece()
@@ -224,6 +257,7 @@ extension ClusterThread {
         let isLast = from.takeFlag()
         let entries = from.takeEntries()
         guard from.isWhole else { return }
+        if copying.isGain { moves.copiedBytes += UInt64(payload.count) }
         guard replica!.take(copied: entries, &journal) else {
             self.copying = nil
             return
@@ -232,7 +266,9 @@ extension ClusterThread {
         if isLast {
             self.copying = nil
             replica!.finishCopy(&journal)
-            carryOut(strong: strong.group.take(copying.agreed, &journal))
+            if let agreed = replica!.agreed(copying.agreed) {
+                carryOut(strong: strong.group.take(agreed, &journal))
+            }
             // Clients wait until a sync confirms that the whole copy is here.
             nextSyncMs = 0
             return

@@ -17,7 +17,7 @@ extension ClusterThread {
             isConnected = false
             beginDoubt()
         case .message(let subject, let payload, let replyTo):
-            if subject.hasPrefix("l.") {
+            if subject.hasPrefix("l.") || subject.hasPrefix("m.") {
                 receiveLive(payload)
             } else if subject.hasPrefix("f.") {
                 receiveFlows(payload)

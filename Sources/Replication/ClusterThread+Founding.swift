@@ -157,6 +157,7 @@ extension ClusterThread {
         file.clusterID = ClusterID(file.clusterID).next(for: file.membership, tag: "\(file.origin)")
         file.cursors = [:]
         file.isAlone = true
+        file.holdings = nil
         flush()
         guard save(file) else { return }
         settings.alone = file
@@ -172,6 +173,7 @@ extension ClusterThread {
         EngineSupervisor.wipe(directory: settings.directory)
         exchange.view.withLock { $0 = nil }
         if journal.next.isNew || isClosed { exchange.sendAll(.open(after: journal.next.reserved)) }
+        if moves.share != nil { exchange.sendAll(.placement(nil)) }
         exchange.sendAll(.alone)
         standing = nil
         exchange.sendAll(.topology)

@@ -133,6 +133,7 @@ extension ClusterThread {
         case .connections(let id, let rows):
             // A repeated question finds the connection closed, so the first answer counts.
             if queries[id]?.connections[sender] == nil { queries[id]?.connections[sender] = rows }
+        case .standing(let zone, let report): noteStanding(of: sender, zone: zone, report)
         case .askVersions(let id, let versions):
             guard !isClosed, !isCrowded else { return }
             setBarrier(.stored(versions)) { $0.send(.hasVersions(id: id), to: sender) }

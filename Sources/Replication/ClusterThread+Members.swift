@@ -1,8 +1,8 @@
 import Cluster
 import Engine
-import Glibc
 import Keyspace
 import Machine
+import Options
 import Synchronization
 
 /// Who belongs to the cluster, and who may join it.
@@ -10,6 +10,8 @@ import Synchronization
 /// The members are one document in the engine's log. It is changed only with the sequence of its
 /// last state, so two nodes that join at the same moment never get the same number.
 extension ClusterThread {
+    /// The strong log gets a message every second while its engines have a majority.
+    private static let stalledMs: Int64 = 5000
     private static let hellosMax = 64
     private static let helloMs: Int64 = 30_000
     /// How long a new member waits for its replicas. A dead member can block them for ever.
@@ -107,6 +109,9 @@ extension ClusterThread {
         }
         guard regrouping == nil, !journal.next.isRegrouping else {
             return answer(request, .wait("the members regroup after CLUSTER FORGET with FORCE"))
+        }
+        guard request.knowsMaps || !needsMap(members: others.count + 2) else {
+            return answer(request, .refused("the cluster spreads its records: update this node"))
         }
         var membership = journal.next.membership
         // Remove a dead engine before the new one joins. If both counted and the new one failed,
@@ -243,6 +248,7 @@ extension ClusterThread {
             members.remove(origin)
             alive.remove(origin)
             receipts[origin] = nil
+            moves.forget(origin)
             log.info("member", ("origin", Int(origin)), ("status", "removed"))
         }
         supervisor?.change(routes: routes)
@@ -348,25 +354,11 @@ extension ClusterThread {
         view.sent = sentCount
         view.sentBytes = sentBytes
         view.arrivals = arrivalCount
-        view.share = exchange.view.withLock { $0?.share }
-        // TEMPORARY: a fixed map, until the planner makes one.
-        let origins = journal.next.membership.origins
-        if let text = unsafe getenv("NEEDLETAIL_FIXED_MAP"), unsafe origins.count >= atoi(text) {
-            let groups = (0..<Slot.groups).map { group in
-                let held = (0..<2).map { origins[(group / 2 + $0) % origins.count] }
-                return Placement.Group(
-                    primary: held[0], roles: [held[0]: .holds, held[1]: .holds])
-            }
-            var map = Placement(number: UInt64(origins.count), replicas: 2, groups: groups)
-            if unsafe getenv("NEEDLETAIL_FIXED_DEFAULT") != nil {
-                map.exceptions = [Array("default".utf8)]
-            }
-            let share = Share(map, me: journal.next.origin, living: alive)
-            if share != view.share {
-                view.share = share
-                exchange.sendAll(.placement(share))
-            }
-        }
+        publishShare()
+        view.share = moves.share
+        view.movedBytes = moves.copiedBytes
+        view.mayHaveOldMembers = mayHaveOldMembers
+        view.isLogStalled = nowMs - max(startedMs, strong.lastMessageMs) > Self.stalledMs
         let before = exchange.view.withLock { $0?.nodes ?? [] }
         exchange.view.withLock { $0 = view }
         if !before.elementsEqual(

@@ -12,6 +12,8 @@ public struct PeerQuery: Sendable {
         case subscribers(table: [UInt8], key: [UInt8])
         /// Succeeds if every member has these versions on its disk.
         case versions([Entry])
+        /// Waits until the map has this rule `spread` for a shared table.
+        case spread(table: [UInt8], Bool)
         /// Lists the connections of one member or of all that live, or closes one.
         case connections(of: Origin?, closing: String?)
     }
@@ -80,6 +82,9 @@ extension ClusterThread {
                     return replica?.has(latest, before: query.marks[origin]) == true
                 }
                 result = hasAll ? 0 : nil
+            case .spread(let table, let rule):
+                question = .askEnd(id: id)
+                result = replica?.map?.isSpread(.shared, table: table) ?? rule == rule ? 0 : nil
             case .subscribers(let table, let key):
                 question = .askSubscribers(id: id, table: table, key: key)
                 silent = living.filter { query.counts[$0] == nil }

@@ -99,6 +99,7 @@ extension ClusterFile {
         file.agreedSequence = 0
         file.agreedStamp = stamp
         file.isRegrouping = true
+        file.holdings = holdings?.regrouped
         return file
     }
 }

@@ -62,7 +62,7 @@ extension ClusterThread {
         // The members wait for different times, so that usually one of them appends.
         let rank = journal.next.membership.members.firstIndex { $0.origin == journal.next.origin }
         let isIdle = nowMs - strong.lastMessageMs >= Self.idleMs + 200 * Int64(rank ?? 0)
-        if strong.waitingSince == nil, isIdle || !strong.wanting.isEmpty {
+        if strong.waitingSince == nil, isIdle || !strong.wanting.isEmpty || moves.wantsRound {
             strong.waitingSince = journal.sequence
             strong.group.submit((), ticket: 0)
         }
@@ -94,6 +94,7 @@ extension ClusterThread {
             entries += draft
             shards.append(shard)
         }
+        if let map = mapToPropose() { entries.append(Entry(map)) }
         // The last entry carries only a stamp. All later strong writes have greater stamps.
         var clock = HybridClock(
             origin: journal.next.origin,
@@ -131,6 +132,7 @@ extension ClusterThread {
     }
 
     func carryOut(strong outputs: [StrongLog.Group.Output]) {
+        adoptMaps()
         for output in outputs {
             switch output {
             case .append(let proposal, let expected):
@@ -181,6 +183,7 @@ extension ClusterThread {
         }
         guard takesProposals, !proposals.isEmpty else { return }
         let before = journal.sequence
+        if proposals[0].previous > before { replica!.noteTrimmed(upTo: proposals[0].previous) }
         carryOut(strong: strong.group.read(proposals, &journal))
         if !isWhole, journal.sequence > before { readStrong() }
     }
@@ -191,12 +194,18 @@ extension ClusterThread {
         if takesProposals, nowMs - strong.lastMessageMs > 2 * Self.idleMs { readStrong() }
         let own = journal.written.agreedSequence
         for origin in others { send(.synced(sequence: own), to: origin) }
+        let waitsForAll = journal.untrimmedBytes < Self.untrimmedBytesMax
         guard journal.untrimmedBytes >= Self.trimEveryBytes,
-            let sequence = Trim.before(
+            var sequence = Trim.before(
                 synced: [own] + living.map { strong.synced[$0] ?? 0 }, members: others.count + 1,
-                waitsForAll: journal.untrimmedBytes < Self.untrimmedBytesMax),
-            sequence >= journal.trimmableSequence
+                waitsForAll: waitsForAll)
         else { return }
+        if let map = replica?.map {
+            var synced = strong.synced.filter { living.contains($0.key) }
+            synced[journal.next.origin] = own
+            sequence = min(sequence, map.trimmable(synced: synced, waitsForAll: waitsForAll))
+        }
+        guard sequence >= journal.trimmableSequence else { return }
         journal.untrimmedBytes = 0
         log.info("strong log trimmed", ("before", Int(sequence)))
         link?.trim(StrongLog.subject, before: sequence, ticket: ticket(for: .tidying))
@@ -207,7 +216,9 @@ extension ReplicaJournal: GroupRecords {
     var sequence: UInt64 { next.agreedSequence }
 
     mutating func apply(_ proposal: Proposal, sequence: UInt64) {
-        for entry in proposal.entries.dropLast() { merge(entry) }
+        for entry in proposal.entries.dropLast() {
+            if let map = entry.map { maps.append(map) } else { merge(agreed: entry) }
+        }
         if untrimmedBytes < ClusterThread.trimEveryBytes { trimmableSequence = sequence }
         // The engine stores a subject and headers with each message.
         untrimmedBytes += StrongLog.bytes(of: proposal.entries) + 200

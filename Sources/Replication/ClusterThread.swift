@@ -21,6 +21,8 @@ struct ClusterSettings: Sendable {
     var rules: @Sendable () -> [String]
     /// The node's options, with the changes of CONFIG SET.
     var options: @Sendable () -> Configuration
+    /// The tables whose rule `spread` is not the default.
+    var spreadExceptions: @Sendable () -> Set<[UInt8]>
     /// A member that is silent for this long is considered dead.
     var silenceMaxMs: Int64 = 1500
     var heartbeatMs: Int64
@@ -135,6 +137,7 @@ final class ClusterThread {
 
     var strong = StrongLog()
     var flows = FlowLinks(0, silenceMs: 0, firstNumber: 0)
+    var moves = Moves()
 
     // Changes of membership.
     var regrouping: Regrouping?
@@ -180,6 +183,7 @@ final class ClusterThread {
         self.keys = keys
         journal = ReplicaJournal(file ?? ClusterFile(), shards: exchange.shardCount)
         members = Cluster.Members(file?.origin ?? 0, silenceMaxMs: settings.silenceMaxMs)
+        moves.share = exchange.view.withLock { $0?.share }
     }
 
     /// Serves until `stop`. True: the node has become a single node, and needs a fresh object.
@@ -276,6 +280,7 @@ final class ClusterThread {
         replica?.heartbeatMs = settings.heartbeatMs
         covered = nil
         syncing = nil
+        copying = nil
         isRepeatDue = found.repeats
         return true
     }
@@ -303,6 +308,7 @@ final class ClusterThread {
             let file = journal.next
             let link = try makeLink(file)
             link.subscribe("l.*")
+            link.subscribe("m.\(file.origin)")
             link.subscribe("c.*")
             link.subscribe("n.\(file.origin)")
             link.subscribe("h.\(file.origin)")
@@ -376,6 +382,7 @@ final class ClusterThread {
                 let file = journal.next
                 walk(.repeating, after: file.storedStamp, origin: file.origin)
             }
+            tendMoves()
             continueWalks()
             continueCopy()
             if syncing == nil, nowMs >= nextSyncMs { beginSync() }
@@ -452,6 +459,12 @@ final class ClusterThread {
         case .synced(let number, let stamp): if replica != nil { synced(number, stamp) }
         case .walked(let number, let entries, let isEnd):
             if replica != nil { walked(number, entries, isEnd: isEnd) }
+        case .swept(let number, let isClean, let isEnd):
+            if !isClean { walks[number]?.purpose = .sweep(isClean: false) }
+            if replica != nil { walked(number, [], isEnd: isEnd) }
+        case .noRoom: refuseGains()
+        case .reshard(let weights): reshard(weights)
+        case .foundEmpty(let table): moves.emptyMs[table] = nowMs
         case .asked(let call, let body): receiveJoin(call, body)
         case .flows(let packets, let peer, let generation):
             flows.send(packets, to: peer, generation: generation, at: nowMs)

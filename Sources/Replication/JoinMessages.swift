@@ -98,6 +98,8 @@ struct JoinRequest: Equatable {
     var rules: [String]
     /// The addresses of the engines that the node has heard through its trial engine.
     var met: [String] = []
+    /// False for an earlier version.
+    var knowsMaps = true
     /// Filled in by the receiver. It is not part of the message.
     var call = JoinCall()
 
@@ -112,6 +114,7 @@ struct JoinRequest: Equatable {
         packer.put(member.engineName)
         packer.put(texts: rules)
         packer.put(texts: met)
+        packer.put(knowsMaps)
         return packer.bytes
     }
 
@@ -132,6 +135,7 @@ struct JoinRequest: Equatable {
             engineAddress: from.takeText(), engineName: from.takeText())
         rules = from.takeTexts()
         if from.left > 0 { met = from.takeTexts() }
+        knowsMaps = from.left > 0 && from.takeFlag()
         guard from.isWhole else { return nil }
     }
 }

@@ -23,6 +23,10 @@ struct ReplicaJournal: Records {
     /// The strong log's growth since the last trim, and the threshold for the next trim.
     var untrimmedBytes = 0
     var trimmableSequence: UInt64 = 0
+    /// Maps from the strong log that the replica has not adopted yet.
+    var maps: [Placement] = []
+    /// A record was merged that this node may not have to keep.
+    var hasLeftovers = false
 
     init(_ file: ClusterFile, shards: Int) {
         next = file
@@ -35,7 +39,28 @@ struct ReplicaJournal: Records {
         merges[shard].append(entry)
         hasMerges = true
         mergedCount += 1
+        if next.holdings != nil, Self.isUnplacedPart(entry) { hasLeftovers = true }
     }
+
+    /// Merges a record of the strong log, which every member reads whole, unless it is for others.
+    mutating func merge(agreed entry: Entry) {
+        guard let map = next.holdings?.map else { return merge(entry) }
+        let keeps = ([map] + maps).map { $0.keeps(entry, at: next.origin) }
+        guard keeps.contains(true) else { return }
+        if keeps.contains(false) { hasLeftovers = true }
+        merge(entry)
+    }
+
+    private static func isUnplacedPart(_ entry: Entry) -> Bool {
+        unsafe entry.key.isEmpty && !entry.isTombstone
+            && entry.value.withUnsafeBytes {
+                unsafe JournalRecord(travelled: $0)?.table.elementsEqual("_logs".utf8) == true
+            }
+    }
+
+    func group(of entry: Entry, under map: Placement) -> Int? { map.group(of: entry) }
+
+    mutating func keep(_ holdings: Holdings) { next.holdings = holdings }
 
     func shard(of entry: Entry) -> Int? {
         Self.slot(of: entry.value).map {

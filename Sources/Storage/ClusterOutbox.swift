@@ -85,9 +85,10 @@ extension Store {
             outbox.spliced[hash] = nil
         }
         let record = journalRecord(of: change)
+        let head = unsafe headTable(of: change.record.key, in: change.table)
         outbox.changes.append(
             Entry(
-                key: [], value: record.travelling, stamp: change.stamp,
+                key: head, value: record.travelling, stamp: change.stamp,
                 isTombstone: change.kind != .updated))
     }
 
@@ -115,7 +116,8 @@ extension Store {
         else { return shareLate(change) }
         var record = journalRecord(of: change)
         record.narrow(to: keyspace.spliced)
-        var entry = Entry(key: [], value: record.travelling, stamp: change.stamp)
+        let head = unsafe headTable(of: change.record.key, in: change.table)
+        var entry = Entry(key: head, value: record.travelling, stamp: change.stamp)
         entry.isSplice = true
         outbox.changes.append(entry)
         outbox.spliced[hash] = RecordName(of: change)
@@ -159,7 +161,8 @@ extension Store {
     public mutating func entry(of name: RecordName, withValue: Bool = true) -> Entry? {
         guard let record = lastVersion(of: name) else { return nil }
         learn(record.table)
-        return Self.entry(
-            of: record, tables, owners, contentTypes, withValue: withValue)
+        var entry = Self.entry(of: record, tables, owners, contentTypes, withValue: withValue)
+        entry.key = unsafe headTable(of: record.key, in: record.table)
+        return entry
     }
 }

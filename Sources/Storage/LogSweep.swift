@@ -1,3 +1,4 @@
+import Cluster
 import Keyspace
 
 /// The value of an anchor: u64 space, u8 length of the table's name, that name, the key of the head.
@@ -7,6 +8,11 @@ enum LogAnchor {
     ) -> [UInt8] {
         let start = unsafe withUnsafeBytes(of: space.rawValue) { unsafe Array($0) }
         return unsafe start + [UInt8(table.count)] + Array(table) + Array(key)
+    }
+
+    /// The space and the name of the table.
+    static func table(in value: UnsafeRawBufferPointer) -> [UInt8] {
+        unsafe Array(value[..<8]) + value[9..<9 + Int(value[8])]
     }
 }
 
@@ -103,6 +109,8 @@ extension Store {
         let space = unsafe Space(rawValue: value.loadUnaligned(as: UInt64.self))
         guard let table = unsafe table(space, .init(rebasing: value[9..<keyAt])) else { return nil }
         let key = unsafe Key(table, .init(rebasing: value[keyAt...]), keyspace.hashing)
+        // A node that does not serve the log may have its parts and lack its head.
+        guard unsafe place(of: key.bytes, in: table) == .here else { return nil }
         let last = keyspace.lastVersion(of: key)
         var trims = false
         if let last, let log = log(last, with: parts) {
@@ -146,6 +154,8 @@ extension Store {
 
     /// Deletes the parts that the log does not need now. False: `budget` did not suffice.
     public mutating func dropParts(for chore: LogChore, budget: inout Int) -> Bool {
+        let table = chore.head.table
+        guard unsafe chore.head.key.withUnsafeBytes({ unsafe place(of: $0, in: table) }) == .here else { return true }
         let last = lastVersion(of: chore.head)
         let log = last.flatMap { self.log($0, with: chore.parts) }
         guard log != nil || isOver(chore, last) else { return true }

@@ -56,7 +56,7 @@ extension Store {
 
     /// Updates `ownSpaceKeys` after a record was added or removed.
     @inline(never)
-    private mutating func countOwnSpace(_ change: Change) {
+    mutating func countOwnSpace(_ change: Change) {
         learn(change.table)
         guard tables[change.table].space != .shared else { return }
         ownSpaceKeys = max(0, ownSpaceKeys + (change.kind == .updated ? 1 : -1))

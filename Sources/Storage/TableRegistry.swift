@@ -1,3 +1,4 @@
+import Cluster
 public import Keyspace
 import Machine
 public import Synchronization
@@ -29,6 +30,7 @@ public import Synchronization
         var vacant: Set<TableNumber> = []
         /// How many numbers belong to awaited tables, with or without subscribers.
         var numbersLent = 0
+        var spreadExceptions: Set<[UInt8]> = []
 
         mutating func note(_ number: TableNumber) -> Int {
             if changes.count >= TableRegistry.changesMax {
@@ -54,6 +56,9 @@ public import Synchronization
 
     /// The rules of tables that have none of their own.
     public var inherited: TableRules { known.withLock { $0.tables.inherited } }
+
+    /// The shared tables whose rule `spread` is not the default.
+    public var spreadExceptions: Set<[UInt8]> { known.withLock { $0.spreadExceptions } }
 
     /// How many tables the admin has given the read rule `public`.
     public var publicCount: Int {
@@ -130,6 +135,10 @@ public import Synchronization
             var info = known.tables[number]
             change.apply(to: &info, inherited: known.tables.inherited)
             known.tables[number] = info
+            if let spread = change.spread, let name = unsafe known.tables.name(number).map(Array.init) {
+                known.spreadExceptions.remove(name)
+                if spread != Placement.isSpreadByDefault(name) { known.spreadExceptions.insert(name) }
+            }
             settings.store(known.note(number), ordering: .releasing)
         }
     }

@@ -135,6 +135,11 @@ extension Keyspace {
             ?? logNotes.pointee.lender?.pointee.lastVersion(of: name)
     }
 
+    public mutating func anchor(of parts: LogParts) -> Record? {
+        let record = unsafe parts.withKey(.anchor) { unsafe lastPart($0) }
+        return record?.isTombstone == false ? record : nil
+    }
+
     public mutating func side(_ name: UnsafeRawBufferPointer, of log: Log) -> Record? {
         guard name.count <= LogParts.sideNameBytesMax else { return nil }
         let record = unsafe log.parts?.withKey(.side, name) { unsafe lastPart($0) }

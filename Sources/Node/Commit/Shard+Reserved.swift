@@ -92,9 +92,9 @@ extension Shard {
         _ settings: TableSettings
     ) {
         let ticket = awaitAnswer(line, shape)
-        if store.isInCluster, let wanted = settings.consistency,
-            (wanted == .strong) != store.isStrong(table)
-        {
+        let isStrong = store.isStrong(table)
+        let changesConsistency = settings.consistency.map { ($0 == .strong) != isStrong } ?? false
+        if store.isInCluster, changesConsistency || settings.spread == false && store.share != nil {
             return checkConsistencyChange(of: table) { shard, refusal in
                 guard let refusal else {
                     return shard.storeSettings(table, settings, ticket: ticket)
@@ -146,14 +146,21 @@ extension Shard {
         store.registry.change(table, settings)
         store.registry.update(&store.tables)
         releaseHome()
-        afterReceipts { shard, receipts in
+        let reply = { (shard: inout Shard, isKnown: Bool) in
             shard.deliver(ticket) { shard, line, shape in
-                let isKnown =
-                    settings.consistency == .strong
-                    ? receipts.count == receipts.others : receipts.isMajority
                 if isKnown { return shard.replySettings(line, shape, table) }
                 shard.replyError(line, shape, .serviceUnavailable, ErrorText(Self.unconfirmed))
             }
+        }
+        afterReceipts { shard, receipts in
+            let isKnown =
+                settings.consistency == .strong
+                ? receipts.count == receipts.others : receipts.isMajority
+            guard isKnown, shard.store.share != nil, let spread = settings.spread else {
+                return reply(&shard, isKnown)
+            }
+            let name = unsafe Array(shard.store.tableName(table))
+            shard.askPeers(.spread(table: name, spread)) { reply(&$0, $1 != nil) }
         }
     }
 }

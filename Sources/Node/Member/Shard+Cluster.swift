@@ -52,6 +52,9 @@ extension Shard {
                     tendHooks()
                 } else if case .flows(let news) = parcel {
                     peers.flows.incoming.append(news)
+                } else if case .placement(let share) = parcel, unsafe store.journal == nil {
+                    // The first request after loading must find the map.
+                    adopt(share)
                 } else {
                     peers.parcels.append(parcel)
                 }
@@ -96,7 +99,10 @@ extension Shard {
             resumeAwaitingStreams()
         case .merge(let entries): return merge(entries, until: endNs)
         case .sync(let number): beginSync(number)
-        case .walk(let request): return continueWalk(request)
+        case .walk(let request):
+            guard case .sweep(let groups, let stamp) = request.scope else { return continueWalk(request) }
+            return continueSweep(request, of: groups, upTo: stamp)
+        case .checkEmpty(let table): reportIfEmpty(table)
         case .endWalk(let number): peers.walks[number] = nil
         case .dropTombstones(let stamp):
             store.outbox.flushes = store.outbox.flushes.filter { $0.value > stamp }
@@ -189,6 +195,7 @@ extension Shard {
         }
         guard peers.merged == entries.count else { return false }
         peers.merged = 0
+        if store.share != nil { checkRoomForGains() }
         return true
     }
 
@@ -353,7 +360,7 @@ extension Shard {
         var bytes = 0
         while bytes < Peers.sliceBytes, Clock.monotonicNs() - startNs < Peers.sliceNsMax {
             if let long = walk.long.popLast() {
-                guard let entry = store.entry(of: long) else { continue }
+                guard let entry = store.entry(of: long), request.scope.has(entry) else { continue }
                 bytes += entry.value.count
                 entries.append(entry)
                 continue
@@ -362,6 +369,7 @@ extension Shard {
             var found: [Entry] = []
             var long: [RecordName] = []
             var cursor = walk.cursor
+            let hasMap = store.share != nil
             let owners = store.owners
             let types = store.contentTypes
             // The table is registered, because the record's writer looked it up.
@@ -370,7 +378,10 @@ extension Shard {
                 guard record.stamp > request.after, !Store.isForThisNode(record.table),
                     request.origin.map({ $0 == record.stamp.origin }) ?? true
                 else { return }
-                if record.valueCount >= ClusterOutbox.longBytesMin {
+                let isPart = record.table == ReservedTable.logs
+                guard isPart || request.scope.has(record, store.tables) else { return }
+                // The table of a log's part takes a lookup, which has to wait for the step's end.
+                if record.valueCount >= ClusterOutbox.longBytesMin || isPart && hasMap {
                     long.append(unsafe RecordName(table: record.table, key: Array(record.key)))
                 } else {
                     found.append(Store.entry(of: record, store.tables, owners, types))

@@ -189,7 +189,8 @@ extension Shard {
                 unsafe draft.keyspace.lastVersion(of: Key(name.table, $0, store.keyspace.hashing))
             }
             guard let record, record.stamp > stamp else { continue }
-            let entry = Store.entry(of: record, store.tables, store.owners, store.contentTypes)
+            var entry = Store.entry(of: record, store.tables, store.owners, store.contentTypes)
+            entry.key = unsafe store.headTable(of: record.key, in: record.table)
             draft.bytes += StrongLog.bytes(of: [entry])
             entries.append(entry)
         }

@@ -155,6 +155,9 @@ struct MetricsText {
             "needletail_cluster_audit_differences",
             "Copies of records that its audits found to differ.",
             cluster.audits.differing)
+        counter(
+            "needletail_cluster_moved_bytes", "Bytes that this node has copied to gain groups.",
+            cluster.movedBytes)
         let share = cluster.share
         gauge(
             "needletail_cluster_map_number", "The number of the map; 0 without one.",

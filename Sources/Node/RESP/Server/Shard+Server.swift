@@ -76,23 +76,31 @@ extension Shard {
         out.endLine()
     }
 
+    mutating func member(named id: UnsafeRawBufferPointer) -> ClusterView.Node? {
+        clusterNodes.first { node in
+            unsafe id.elementsEqual(node.nodeID.utf8)
+                || id.elementsEqual(Self.clusterID(node.nodeID).utf8)
+        }
+    }
+
     private mutating func forget(_ words: RESPWords, into out: inout RESPWriter) {
         let isForced = unsafe words.count == 4 && words[3].isOption("force")
         guard isForced || words.count == 3 else { return out.error(RedisError.syntax) }
-        let id = unsafe words[2]
         let nodes = clusterNodes
-        guard
-            let node = nodes.first(where: { node in
-                unsafe id.elementsEqual(node.nodeID.utf8)
-                    || id.elementsEqual(Self.clusterID(node.nodeID).utf8)
-            })
-        else { return out.error("ERR Unknown node") }
+        guard let node = unsafe member(named: words[2]) else { return out.error("ERR Unknown node") }
         if node.isMe { return out.error("ERR I tried hard but I can't forget myself...") }
         if node.isAlive {
             return out.error("ERR That node is alive: stop it first")
         }
+        if !isForced, isLastHolder(node.origin) {
+            return out.error(
+                "ERR That node has the last copy of some records: start it, or add FORCE to give them up")
+        }
         let aliveCount = nodes.count(where: \.isAlive)
-        if 2 * aliveCount > nodes.count {
+        // At most five engines keep the log, so three dead members may be its majority.
+        let isLogLost =
+            nodes.count - aliveCount >= 3 && peers.exchange.view.withLock { $0?.isLogStalled == true }
+        if 2 * aliveCount > nodes.count, !isLogLost {
             forgetNode(node.origin)
         } else if !isForced {
             return out.error(
@@ -110,6 +118,7 @@ extension Shard {
         let id = Self.clusterID(unsafe state.pointee.facts.nodeID)
         let nodes = clusterNodes
         switch row.name {
+        case "reshard" where nodes.count > 1: reshard(words, into: &out)
         case "meet", "reshard": out.error(Self.joinsAtStart)
         case "forget": forget(words, into: &out)
         case "audit":

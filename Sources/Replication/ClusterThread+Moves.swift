@@ -1,0 +1,222 @@
+import Cluster
+import Keyspace
+import Machine
+import Options
+
+/// What the cluster's thread knows for planning the map and for moving groups.
+struct Moves {
+    /// What the shards were last told.
+    var share: Share?
+    /// The zone of each member that can work with a map, and when it last said so.
+    var announced: [Origin: (zone: String, atMs: Int64)] = [:]
+    var reports: [Origin: Report] = [:]
+    var reportDueMs: Int64 = 0
+    var silentSinceMs: [Origin: Int64] = [:]
+
+    var planDueMs: Int64 = 0
+    /// This node has a map to propose.
+    var wantsRound = false
+    /// Weights from `CLUSTER RESHARD` that the map does not have yet.
+    var weights: [Origin: Int] = [:]
+    /// The members that were dead at `CLUSTER RESHARD`, until they return or have lost their groups.
+    var givenUp: Set<Origin> = []
+    /// When tables that should no longer be spread were found empty.
+    var emptyMs: [[UInt8]: Int64] = [:]
+    var emptyDueMs: Int64 = 0
+    var repeatDueMs: Int64 = 0
+    var copiedBytes: UInt64 = 0
+
+    mutating func forget(_ origin: Origin) {
+        (announced[origin], reports[origin]) = (nil, nil)
+        (silentSinceMs[origin], weights[origin]) = (nil, nil)
+        givenUp.remove(origin)
+    }
+}
+
+/// Hosts the rules of spread tables: `Planner` makes maps, the strong log agrees on them, and
+/// `Replica` says what this node has to copy and to sweep.
+extension ClusterThread {
+    private static let planEveryMs: Int64 = 100
+    private static let announceEveryMs: Int64 = 1000
+    /// A member that has been silent for longer may have started again with an earlier version.
+    private static let announcementMs: Int64 = 5000
+    /// How long a table counts as empty after it was found so.
+    private static let emptyForMs: Int64 = 1000
+
+    /// Once a turn.
+    func tendMoves() {
+        if journal.hasLeftovers { replica!.noteLeftovers() }
+        journal.hasLeftovers = false
+        if replica!.map != nil {
+            if !health.fullShards.isEmpty { refuseGains() }
+            let steps = replica!.tendMoves(
+                at: nowMs, living: living, reports: moves.reports, sequence: journal.sequence,
+                &journal)
+            for step in steps { carryOut(step) }
+            publishShare()
+        }
+        guard nowMs >= moves.planDueMs else { return }
+        moves.planDueMs = nowMs + Self.planEveryMs
+        let needsMap = needsMap(members: others.count + 1)
+        sendStanding(needsMap ? replica!.report : nil)
+        moves.wantsRound = false
+        guard needsMap else { return }
+        noteSilence()
+        checkTablesToGather()
+        moves.wantsRound = plan() != nil || owesMap
+    }
+
+    private func carryOut(_ move: Move) {
+        switch move {
+        case .copy(let request, let origin): askCopy(of: origin, request)
+        case .sweep(let groups, let stamp):
+            flush()
+            publishShare()
+            let number = walk(.sweep(isClean: true), after: Stamp(rawValue: 0), origin: nil)
+            walks[number]!.request.scope = .sweep(groups, upTo: stamp)
+        case .sync: nextSyncMs = 0
+        }
+    }
+
+    /// The node has no room for the groups that it is copying.
+    func refuseGains() {
+        guard copying?.isGain == true else { return }
+        copying = nil
+        replica?.refuseGains(at: nowMs)
+        log.warn(
+            "no room for more groups",
+            ("hint", "raise --max-memory, free the disk, or add a node"))
+    }
+
+    // MARK: The map
+
+    func needsMap(members count: Int) -> Bool {
+        replica?.map != nil || settings.options().replicas.copies(among: count) < count
+    }
+
+    /// Gives the replica the maps that the strong log has brought.
+    func adoptMaps() {
+        guard !journal.maps.isEmpty else { return }
+        let maps = journal.maps
+        journal.maps = []
+        for map in maps { replica!.adopt(map, &journal) }
+        (moves.planDueMs, moves.wantsRound) = (0, false)
+        publishShare()
+    }
+
+    /// Tells the shards of a new map, or that a member has died or returned.
+    func publishShare() {
+        guard let map = replica?.map else { return }
+        let before = moves.share
+        // A node that could not receive for a moment declares nobody dead.
+        let heard = alive.union(living.intersection(before?.living ?? []))
+        guard map.number != before?.map.number || heard != before?.living else { return }
+        let share = Share(map, me: journal.next.origin, living: heard)
+        moves.share = share
+        flush()
+        exchange.view.withLock { $0?.share = share }
+        exchange.sendAll(.placement(share))
+        guard map.number != before?.map.number else { return }
+        log.info(
+            "map", ("number", Int(map.number)), ("held", share.served.count), ("moving", map.moving))
+    }
+
+    // MARK: Reports
+
+    var mayHaveOldMembers: Bool {
+        replica?.map == nil
+            && others.contains { nowMs - (moves.announced[$0]?.atMs ?? .min / 2) > Self.announcementMs }
+    }
+
+    private func sendStanding(_ report: Report?) {
+        let me = journal.next.origin
+        guard isConnected, report != moves.reports[me] || nowMs >= moves.reportDueMs else { return }
+        let zone = settings.options().zone ?? ""
+        (moves.announced[me], moves.reports[me]) = ((zone, nowMs), report)
+        moves.reportDueMs = nowMs + (report == nil ? Self.announceEveryMs : settings.heartbeatMs)
+        for origin in others { send(.standing(zone: zone, report), to: origin) }
+    }
+
+    func noteStanding(of origin: Origin, zone: String, _ report: Report?) {
+        if moves.announced.updateValue((zone, nowMs), forKey: origin) == nil {
+            (moves.reportDueMs, viewDueMs) = (0, 0)
+        }
+        moves.reports[origin] = report
+    }
+
+    // MARK: Planning
+
+    /// The living member with the lowest origin plans, and so does one that got `CLUSTER RESHARD`.
+    /// The strong log refuses the slower of two.
+    private var plans: Bool {
+        let isFirst = living.allSatisfy { $0 > journal.next.origin || moves.reports[$0]?.isNew != false }
+        // Until the node has caught up, its options and its rules of tables may be old.
+        return (isFirst || !moves.weights.isEmpty || !moves.givenUp.isEmpty) && catchUp == .done
+            && hasMajority && !mayHaveOldMembers
+    }
+
+    func reshard(_ weights: [Origin: Int]) {
+        moves.weights.merge(weights) { $1 }
+        moves.givenUp.formUnion(others.filter { !alive.contains($0) })
+        moves.planDueMs = 0
+    }
+
+    private func noteSilence() {
+        let living = living
+        for origin in others {
+            let sinceMs = moves.silentSinceMs[origin] ?? nowMs
+            moves.silentSinceMs[origin] = alive.contains(origin) ? nil : sinceMs
+        }
+        guard let map = replica?.map else { return }
+        moves.givenUp = moves.givenUp.filter { !(living.contains($0) && alive.contains($0)) && !map.kept(by: $0).isEmpty }
+        moves.weights = moves.weights.filter { map.weight(of: $0.key) != $0.value }
+    }
+
+    private var planner: Planner {
+        let (options, living) = (settings.options(), living)
+        var planner = Planner(
+            replicas: options.replicas.copies(among: others.count + 1),
+            exceptions: settings.spreadExceptions())
+        for origin in journal.next.membership.origins {
+            let silentMs = nowMs - (moves.silentSinceMs[origin] ?? nowMs)
+            let isLost = silentMs >= options.healAfterMs || moves.givenUp.contains(origin)
+            let isLiving = origin == journal.next.origin || living.contains(origin)
+            planner.members[origin] = Planner.Member(
+                state: isLiving ? .living : isLost ? .lost : .silent,
+                zone: moves.announced[origin]?.zone ?? "", report: moves.reports[origin])
+        }
+        planner.weights = moves.weights
+        planner.emptyTables = Set(moves.emptyMs.keys)
+        return planner
+    }
+
+    private func plan() -> Placement? { plans ? planner.step(replica?.map) : nil }
+
+    /// After `CLUSTER FORGET` with FORCE the strong log is empty, and a survivor may lack the last map.
+    private var owesMap: Bool {
+        guard let number = replica?.map?.number, nowMs >= moves.repeatDueMs,
+            ClusterID(journal.next.clusterID).generation > 0
+        else { return false }
+        return alive.contains { moves.reports[$0].map { !$0.isNew && $0.number < number } ?? false }
+    }
+
+    /// The map for a proposal on the present sequence of the strong log.
+    func mapToPropose() -> Placement? {
+        guard moves.wantsRound else { return nil }
+        if let map = plan() { return map }
+        moves.wantsRound = false
+        guard owesMap else { return nil }
+        moves.repeatDueMs = nowMs + Self.announcementMs
+        return replica?.map
+    }
+
+    /// A table stops being spread only if it is still empty.
+    private func checkTablesToGather() {
+        moves.emptyMs = moves.emptyMs.filter { nowMs - $0.value < Self.emptyForMs }
+        guard nowMs >= moves.emptyDueMs, plans, let map = replica?.map else { return }
+        for table in planner.tablesToGather(map) {
+            moves.emptyDueMs = nowMs + Self.emptyForMs
+            exchange.send(.checkEmpty(table: table), to: 0)
+        }
+    }
+}
