@@ -308,8 +308,8 @@ extension CommandTable {
                 CommandRow(
                     sub: "nodes", 2, [.stale], .cluster, "3.0.0", "", "The nodes, a line each."),
                 CommandRow(
-                    sub: "reshard", -2, clusterFlags, .cluster, "3.0.0", "",
-                    "Moves slots between nodes; not yet."),
+                    sub: "reshard", -2, clusterFlags, .cluster, "3.0.0", "[node-id weight]",
+                    "Replaces the copies of dead nodes now, or sets a node's share of the records."),
                 CommandRow(
                     sub: "shards", 2, [.stale], .cluster, "7.0.0", "",
                     "Which nodes have which slots."),
