@@ -5,8 +5,8 @@ import Keyspace
 /// It first decides whom it wants to hold each group (`Seating`), and then moves each group's roles
 /// one step toward that. A step adds or removes one member of a group, and waits until the group's
 /// living members have the step before on their disks.
-public struct Planner: Sendable {
-    public struct Member: Sendable {
+public struct Planner: Equatable, Sendable {
+    public struct Member: Equatable, Sendable {
         public enum State: Sendable {
             case living
             /// It loses its primaries and what it was to gain.

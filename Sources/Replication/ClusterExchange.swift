@@ -159,7 +159,9 @@ public import Synchronization
         self.shardWakers = shardWakers
         startsNew = cluster?.isNew ?? false
         startsAs = cluster?.origin ?? 0
-        var first = cluster.map { _ in ClusterView(waitsFor: "it has not heard of the other members yet") }
+        var first = cluster.map { _ in
+            ClusterView(waitsFor: "it has not heard of the other members yet")
+        }
         first?.share = cluster?.holdings.map { Share($0.map, me: cluster?.origin ?? 0, living: []) }
         view = Guarded(first)
         shards = shardWakers.map { _ in Guarded([]) }

@@ -186,7 +186,7 @@ extension ClusterThread {
         lastTicket += 1
         copying = Copying(
             from: origin, number: lastTicket, request: request ?? replica?.copyRequest,
- repeatMs: nowMs, endMs: nowMs + Self.repeatMs)
+            repeatMs: nowMs, endMs: nowMs + Self.repeatMs)
     }
 
     private func askBegin(_ copying: Copying) {

@@ -14,6 +14,8 @@ struct Moves {
     var silentSinceMs: [Origin: Int64] = [:]
 
     var planDueMs: Int64 = 0
+    /// The last step of the planner, and the number of the map that it was made for.
+    var plan: (planner: Planner, number: UInt64?, next: Placement?)?
     /// This node has a map to propose.
     var wantsRound = false
     /// Weights from `CLUSTER RESHARD` that the map does not have yet.
@@ -118,14 +120,17 @@ extension ClusterThread {
         exchange.sendAll(.placement(share))
         guard map.number != before?.map.number else { return }
         log.info(
-            "map", ("number", Int(map.number)), ("held", share.served.count), ("moving", map.moving))
+            "map", ("number", Int(map.number)), ("held", share.served.count), ("moving", map.moving)
+        )
     }
 
     // MARK: Reports
 
     var mayHaveOldMembers: Bool {
         replica?.map == nil
-            && others.contains { nowMs - (moves.announced[$0]?.atMs ?? .min / 2) > Self.announcementMs }
+            && others.contains {
+                nowMs - (moves.announced[$0]?.atMs ?? .min / 2) > Self.announcementMs
+            }
     }
 
     private func sendStanding(_ report: Report?) {
@@ -146,10 +151,13 @@ extension ClusterThread {
 
     // MARK: Planning
 
-    /// The living member with the lowest origin plans, and so does one that got `CLUSTER RESHARD`.
+    /// The healthy member with the lowest origin plans, and so does one that got `CLUSTER RESHARD`.
     /// The strong log refuses the slower of two.
     private var plans: Bool {
-        let isFirst = living.allSatisfy { $0 > journal.next.origin || moves.reports[$0]?.isNew != false }
+        let isFirst = living.allSatisfy {
+            $0 > journal.next.origin || moves.reports[$0]?.isNew != false
+                || health.others[$0] ?? .well != .well
+        }
         // Until the node has caught up, its options and its rules of tables may be old.
         return (isFirst || !moves.weights.isEmpty || !moves.givenUp.isEmpty) && catchUp == .done
             && hasMajority && !mayHaveOldMembers
@@ -162,14 +170,15 @@ extension ClusterThread {
     }
 
     private func noteSilence() {
-        let living = living
         for origin in others {
             let sinceMs = moves.silentSinceMs[origin] ?? nowMs
             moves.silentSinceMs[origin] = alive.contains(origin) ? nil : sinceMs
         }
         guard let map = replica?.map else { return }
-        moves.givenUp = moves.givenUp.filter { !(living.contains($0) && alive.contains($0)) && !map.kept(by: $0).isEmpty }
-        moves.weights = moves.weights.filter { map.weight(of: $0.key) != $0.value }
+        moves.givenUp = moves.givenUp.filter { !alive.contains($0) && !map.kept(by: $0).isEmpty }
+        moves.weights = moves.weights.filter {
+            Int(map.weights[$0.key] ?? Placement.defaultWeight) != $0.value
+        }
     }
 
     private var planner: Planner {
@@ -190,7 +199,14 @@ extension ClusterThread {
         return planner
     }
 
-    private func plan() -> Placement? { plans ? planner.step(replica?.map) : nil }
+    private func plan() -> Placement? {
+        guard plans else { return nil }
+        let (planner, number) = (planner, replica?.map?.number)
+        if moves.plan?.planner != planner || moves.plan?.number != number {
+            moves.plan = (planner, number, planner.step(replica?.map))
+        }
+        return moves.plan?.next
+    }
 
     /// After `CLUSTER FORGET` with FORCE the strong log is empty, and a survivor may lack the last map.
     private var owesMap: Bool {

@@ -31,7 +31,9 @@ extension Entry {
     /// The key of a proposal's entry whose value is a map.
     private static let mapKey = Array("map".utf8)
 
-    init(_ map: Placement) { self.init(key: Self.mapKey, value: map.packed, stamp: .init(rawValue: 0)) }
+    init(_ map: Placement) {
+        self.init(key: Self.mapKey, value: map.packed, stamp: .init(rawValue: 0))
+    }
 
     var map: Placement? { key == Self.mapKey ? Placement(packed: value) : nil }
 }

@@ -155,7 +155,8 @@ extension Store {
     /// Deletes the parts that the log does not need now. False: `budget` did not suffice.
     public mutating func dropParts(for chore: LogChore, budget: inout Int) -> Bool {
         let table = chore.head.table
-        guard unsafe chore.head.key.withUnsafeBytes({ unsafe place(of: $0, in: table) }) == .here else { return true }
+        guard unsafe chore.head.key.withUnsafeBytes({ unsafe place(of: $0, in: table) }) == .here
+        else { return true }
         let last = lastVersion(of: chore.head)
         let log = last.flatMap { self.log($0, with: chore.parts) }
         guard log != nil || isOver(chore, last) else { return true }

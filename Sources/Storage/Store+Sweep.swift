@@ -6,7 +6,8 @@ public import Keyspace
 extension Store {
     /// The space and table of the log that a part belongs to, as `Entry.key` carries them. Empty
     /// for other records, without a map, and if the log's anchor is gone.
-    public mutating func headTable(of key: UnsafeRawBufferPointer, in table: TableNumber) -> [UInt8] {
+    public mutating func headTable(of key: UnsafeRawBufferPointer, in table: TableNumber) -> [UInt8]
+    {
         guard table == ReservedTable.logs, share != nil,
             let anchor = unsafe keyspace.anchor(of: LogParts(ofKey: key))
         else { return [] }
@@ -23,13 +24,16 @@ extension Store {
     }
 
     /// Takes a step of a scan, and returns the live records in these groups that may be spread.
-    public mutating func findLeftovers(in groups: GroupSet, _ cursor: inout UInt64) -> (names: [RecordName], isMore: Bool) {
+    public mutating func findLeftovers(in groups: GroupSet, _ cursor: inout UInt64) -> (
+        names: [RecordName], isMore: Bool
+    ) {
         registry.update(&tables)
         var names: [RecordName] = []
         let isMore = keyspace.walk(&cursor) { record in
             guard !record.isTombstone,
                 record.table >= ReservedTable.count || record.table == ReservedTable.logs,
-                unsafe groups.has(slot: Slot.of(record.key, offset: tables[record.table].slotOffset))
+                unsafe groups.has(
+                    slot: Slot.of(record.key, offset: tables[record.table].slotOffset))
             else { return }
             unsafe names.append(RecordName(table: record.table, key: Array(record.key)))
         }

@@ -135,9 +135,13 @@ public import Synchronization
             var info = known.tables[number]
             change.apply(to: &info, inherited: known.tables.inherited)
             known.tables[number] = info
-            if let spread = change.spread, let name = unsafe known.tables.name(number).map(Array.init) {
+            if let spread = change.spread,
+                let name = unsafe known.tables.name(number).map(Array.init)
+            {
                 known.spreadExceptions.remove(name)
-                if spread != Placement.isSpreadByDefault(name) { known.spreadExceptions.insert(name) }
+                if spread != Placement.isSpreadByDefault(name) {
+                    known.spreadExceptions.insert(name)
+                }
             }
             settings.store(known.note(number), ordering: .releasing)
         }

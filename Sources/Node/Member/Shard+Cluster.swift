@@ -100,7 +100,9 @@ extension Shard {
         case .merge(let entries): return merge(entries, until: endNs)
         case .sync(let number): beginSync(number)
         case .walk(let request):
-            guard case .sweep(let groups, let stamp) = request.scope else { return continueWalk(request) }
+            guard case .sweep(let groups, let stamp) = request.scope else {
+                return continueWalk(request)
+            }
             return continueSweep(request, of: groups, upTo: stamp)
         case .checkEmpty(let table): reportIfEmpty(table)
         case .endWalk(let number): peers.walks[number] = nil

@@ -10,7 +10,9 @@ import Wire
 /// A shard's part in moving groups: it sweeps what has moved away, and takes the admin's commands.
 extension Shard {
     /// Takes the next slice of a sweep. False: it has to be tried again.
-    mutating func continueSweep(_ request: ClusterWalk, of groups: GroupSet, upTo stamp: Stamp) -> Bool {
+    mutating func continueSweep(_ request: ClusterWalk, of groups: GroupSet, upTo stamp: Stamp)
+        -> Bool
+    {
         guard store.hasJournalRoom(changes: 1) else {
             peers.retryMs = turn.nowMs + 100
             return false
@@ -45,7 +47,9 @@ extension Shard {
     }
 
     mutating func reportIfEmpty(_ name: [UInt8]) {
-        guard let table = unsafe name.withUnsafeBytes({ unsafe store.table(.shared, $0) }) else { return }
+        guard let table = unsafe name.withUnsafeBytes({ unsafe store.table(.shared, $0) }) else {
+            return
+        }
         checkConsistencyChange(of: table) { shard, refusal in
             if refusal == nil { shard.peers.exchange.send(.foundEmpty(table: name)) }
         }
@@ -61,17 +65,20 @@ extension Shard {
         var weights: [Origin: Int] = [:]
         let nodes = clusterNodes
         if words.count == 4 {
-            guard let node = unsafe member(named: words[2]) else { return out.error("ERR Unknown node") }
+            guard let node = unsafe member(named: words[2]) else {
+                return out.error("ERR Unknown node")
+            }
             guard let weight = unsafe Double(String(decoding: words[3], as: UTF8.self)),
                 weight == 0 || (0.01...Self.weightMax).contains(weight)
             else { return out.error("ERR A weight is 0, or from 0.01 to 100. The usual one is 1") }
             guard store.share != nil else {
                 return out.error("ERR Every node holds every record: add nodes, or lower replicas")
             }
-            weights[node.origin] = Int((weight * Double(Placement.usualWeight)).rounded())
+            weights[node.origin] = Int((weight * Double(Placement.defaultWeight)).rounded())
         }
         guard 2 * nodes.count(where: \.isAlive) > nodes.count else {
-            return out.error("CLUSTERDOWN Groups move only while a majority of the members is there")
+            return out.error(
+                "CLUSTERDOWN Groups move only while a majority of the members is there")
         }
         if store.share != nil { peers.exchange.send(.reshard(weights)) }
         out.ok()

@@ -260,8 +260,9 @@ public enum Node {
         }
         try database?.start()
         unsafe state.pointee.wakeAll()
-        try bootstrap.open(exchange, cluster, signingKey: accounts.jwtKey, options: { options.current },
- spreadExceptions: { [registry] in registry.spreadExceptions })
+        try bootstrap.open(
+            exchange, cluster, signingKey: accounts.jwtKey, options: { options.current },
+            spreadExceptions: { [registry] in registry.spreadExceptions })
         logWhoGetsIn(settings, options, bound: bound, directory: directory.path, log)
         logWhatStrangersRead(registry, log)
         let home = homePage(at: bound, scheme: configuration.requiresTLS ? "https" : "http")

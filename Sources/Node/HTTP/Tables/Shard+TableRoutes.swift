@@ -74,7 +74,9 @@ extension Shard {
                     "The write rule of files is owner: a token's write list opens other folders")
             }
             let rule = store.spreadRule(of: table)
-            if settings.spread == rule, store.share == nil || store.isSpread(table) == rule { settings.spread = nil }
+            if settings.spread == rule, store.share == nil || store.isSpread(table) == rule {
+                settings.spread = nil
+            }
             // A member of an earlier version would ignore all rules that come with this one.
             if settings.spread != nil, peers.exchange.mayHaveOldMembers {
                 return replyError(

@@ -87,19 +87,23 @@ extension Shard {
         let isForced = unsafe words.count == 4 && words[3].isOption("force")
         guard isForced || words.count == 3 else { return out.error(RedisError.syntax) }
         let nodes = clusterNodes
-        guard let node = unsafe member(named: words[2]) else { return out.error("ERR Unknown node") }
+        guard let node = unsafe member(named: words[2]) else {
+            return out.error("ERR Unknown node")
+        }
         if node.isMe { return out.error("ERR I tried hard but I can't forget myself...") }
         if node.isAlive {
             return out.error("ERR That node is alive: stop it first")
         }
         if !isForced, isLastHolder(node.origin) {
             return out.error(
-                "ERR That node has the last copy of some records: start it, or add FORCE to give them up")
+                "ERR That node has the last copy of some records: start it, or add FORCE to give them up"
+            )
         }
         let aliveCount = nodes.count(where: \.isAlive)
         // At most five engines keep the log, so three dead members may be its majority.
         let isLogLost =
-            nodes.count - aliveCount >= 3 && peers.exchange.view.withLock { $0?.isLogStalled == true }
+            nodes.count - aliveCount >= 3
+            && peers.exchange.view.withLock { $0?.isLogStalled == true }
         if 2 * aliveCount > nodes.count, !isLogLost {
             forgetNode(node.origin)
         } else if !isForced {
