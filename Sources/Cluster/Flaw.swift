@@ -54,4 +54,8 @@ public enum Flaw: String, CaseIterable, Sendable {
     case overtakenIgnored = "overtaken-ignored"
     /// A feed changes its source, and its subscribers get no `reset`.
     case feedGapSilent = "feed-gap-silent"
+    /// A grant counts although it was given under another map.
+    case homeByOldMap = "home-by-old-map"
+    /// A node drafts a strong request of a group that it held under an earlier map.
+    case draftsByOldMap = "drafts-by-old-map"
 }

@@ -60,13 +60,29 @@ public enum PeerMessage: Equatable, Sendable {
     /// These members form a new cluster, whose strong writes come after the stamp.
     case regroup(Membership, after: Stamp)
     /// Does the receiver have these versions, or newer ones, on its disk? If not, it stays silent.
-    case askVersions(id: UInt64, [Entry])
+    /// `map` is the number of the sender's map, or 0.
+    case askVersions(id: UInt64, [Entry], map: UInt64 = 0)
     case hasVersions(id: UInt64)
     /// The receiver lists its clients' connections, or closes the one with this address.
     case askConnections(id: UInt64, closing: String?)
     case connections(id: UInt64, ConnectionRows)
     /// The sender can work with a map. It adds its report once the cluster needs one.
     case standing(zone: String, Report?)
+    /// Notes about the homes of groups, under the map with this number.
+    case groups(map: UInt64, [GroupNote])
+    /// The sender lacks changes of a silent member that the receiver has.
+    case askRelay
+
+    /// Whether the receiver can act on the note only once it has reached the end of the sender's chain.
+    public var namesOwnMark: Bool {
+        switch self {
+        case .grant, .check, .end, .askVersions: true
+        case .groups(_, let notes): notes.contains { $0.note.namesOwnMark }
+        default: false
+        }
+    }
+
+    private static let groupsKind: UInt8 = 40
 
     public func packed(from sender: Origin) -> [UInt8] {
         var packer = Packer()
@@ -87,6 +103,15 @@ public enum PeerMessage: Equatable, Sendable {
             packer.put(mark)
             packer.put(bypass)
         case .farewell: packer.put(UInt8(5))
+        case .groups(let map, let notes):
+            packer.put(Self.groupsKind)
+            packer.put(map)
+            packer.put(UInt32(notes.count))
+            for one in notes {
+                packer.put(one.group)
+                packer.put(one.note.packed(from: sender))
+            }
+        case .askRelay: packer.put(UInt8(41))
         case .askEnd(let id):
             packer.put(UInt8(6))
             packer.put(id)
@@ -116,10 +141,11 @@ public enum PeerMessage: Equatable, Sendable {
             packer.put(UInt8(13))
             packer.put(membership.packed)
             packer.put(stamp)
-        case .askVersions(let id, let versions):
+        case .askVersions(let id, let versions, let map):
             packer.put(UInt8(14))
             packer.put(id)
             packer.put(versions)
+            if map > 0 { packer.put(map) }
         case .hasVersions(let id):
             packer.put(UInt8(15))
             packer.put(id)
@@ -164,6 +190,18 @@ public enum PeerMessage: Equatable, Sendable {
         case 3: note = .check(from.takeMark())
         case 4: note = .receipt(from.takeMark(), bypass: from.left > 0 ? from.take(UInt64.self) : 0)
         case 5: note = .farewell
+        case groupsKind:
+            let map = from.take(UInt64.self)
+            var notes: [GroupNote] = []
+            for _ in 0..<from.takeCount(bytesMin: 8) {
+                let (group, inner) = (from.take(UInt8.self), from.takeBytes())
+                guard inner.dropFirst(2).first != groupsKind, let one = unpack(inner) else {
+                    return nil
+                }
+                notes.append(GroupNote(Int(group), one.note))
+            }
+            note = .groups(map: map, notes)
+        case 41: note = .askRelay
         case 6: note = .askEnd(id: from.take(UInt64.self))
         case 7: note = .end(id: from.take(UInt64.self), from.takeMark())
         case 8:
@@ -176,7 +214,7 @@ public enum PeerMessage: Equatable, Sendable {
         case 13:
             guard let membership = Membership(packed: from.takeBytes()) else { return nil }
             note = .regroup(membership, after: from.takeStamp())
-        case 14: note = .askVersions(id: from.take(UInt64.self), from.takeEntries())
+        case 14: note = .askVersions(id: from.take(UInt64.self), from.takeEntries(), map: from.left > 0 ? from.take(UInt64.self) : 0)
         case 15: note = .hasVersions(id: from.take(UInt64.self))
         case 16: note = .renew(from.takeAsk())
         case 17: note = .renewed(ticket: from.take(UInt64.self), askedMs: from.take(Int64.self))

@@ -4,12 +4,14 @@ public enum WriteBlock: Sendable {
     case slow
     /// Writes that read first are refused.
     case noMajority, diskFull
+    /// The write was accepted, but this node no longer holds its group.
+    case moved
     /// All writes are refused.
     case starting, unconfirmed, removed, clock
 
     public var refusesAll: Bool {
         switch self {
-        case .slow, .noMajority, .diskFull: false
+        case .slow, .noMajority, .diskFull, .moved: false
         case .starting, .unconfirmed, .removed, .clock: true
         }
     }
@@ -18,6 +20,7 @@ public enum WriteBlock: Sendable {
         switch self {
         case .slow, .noMajority:
             "Most nodes of the cluster are out of reach, so nothing was changed: try again"
+        case .moved: "The key has moved to another node, so nothing was changed: try again"
         case .diskFull: "The node cannot write to its disk, so it takes no writes; see /ready"
         case .starting: "The node is asking the other members whether it still belongs: try again"
         case .unconfirmed:

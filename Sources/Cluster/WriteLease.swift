@@ -31,6 +31,10 @@ public struct WriteLease: Sendable {
         public var isSick = false
         /// The time in the stamps that this node gives now.
         public var stampMs: Int64 = 0
+        /// The other members that count towards a majority; nil: all in `marks`.
+        public var voters: Set<Origin>?
+        /// Under a map, the marks that a grant names: see `TakenMarks`.
+        public var named: [Origin: Mark]?
 
         public init(living: Set<Origin>, marks: [Origin: Mark], isCaughtUp: Bool) {
             self.living = living
@@ -38,7 +42,14 @@ public struct WriteLease: Sendable {
             self.isCaughtUp = isCaughtUp
         }
 
-        func isMajority(withOthers count: Int) -> Bool { 2 * (count + 1) > marks.count }
+        /// How many other members make a majority with this node.
+        var quorum: Int { (voters.map { $0.count + 1 } ?? marks.count) / 2 }
+
+        func votes(_ origin: Origin) -> Bool { voters?.contains(origin) ?? true }
+
+        func isMajority(with others: some Sequence<Origin>) -> Bool {
+            others.count(where: votes) >= quorum
+        }
     }
 
     public enum Output: Equatable, Sendable {
@@ -51,7 +62,7 @@ public struct WriteLease: Sendable {
         case leave
         /// This member is alive, but its grant or its changes did not come within `patienceMs`.
         case passedOver(Origin)
-        /// Only this member has some changes of a silent one. The host gets a copy from it.
+        /// Only this member has some changes of a silent one. The host gets them from it.
         case fetch(from: Origin)
         /// Others may have gone on without this node's writes so far. They can still arrive there,
         /// but may lose to later ones, so no receipt confirms them.
@@ -118,6 +129,12 @@ public struct WriteLease: Sendable {
 
     public var isHere: Bool { phase == .here && !isDoubtful }
 
+    /// Whether a tick would do nothing but notice a majority's coming or going.
+    var isIdle: Bool { phase == .away && !isWaiting }
+
+    /// Whether this node or another one waits for a grant.
+    var isWaiting: Bool { wantedSinceMs != nil || !requests.isEmpty }
+
     /// Whether a member has waited for this node's grant for nearly `patienceMs`. The host tells
     /// all members, so that they do not wait in turn. Meanwhile this node does not ask.
     public func isOverdue(at now: Int64) -> Bool {
@@ -138,6 +155,12 @@ public struct WriteLease: Sendable {
         if phase == .asking { phase = .away }
         isDoubtful = true
         if wantedSinceMs != nil { wantedSinceMs = now }
+    }
+
+    /// Call when the members have changed. No earlier request or grant counts any longer.
+    mutating func startAnew(at now: Int64) {
+        requests = []
+        doubt(at: now)
     }
 
     // MARK: Notes
@@ -211,7 +234,7 @@ public struct WriteLease: Sendable {
         var outputs: [Output] = []
         let heard = outlook.living
         passedOver = passedOver.filter { heard.contains($0) && outlook.marks[$0] ?? $1 < $1 }
-        if outlook.needsMajority, !outlook.isMajority(withOthers: heard.count - passedOver.count) {
+        if outlook.needsMajority, !outlook.isMajority(with: heard.subtracting(passedOver.keys)) {
             passedOver = [:]
         }
         outlook.living.subtract(passedOver.keys)
@@ -246,7 +269,7 @@ public struct WriteLease: Sendable {
 
     private mutating func checkMajority(at now: Int64, _ outlook: Outlook) {
         let isMinority =
-            outlook.needsMajority && !outlook.isMajority(withOthers: outlook.living.count)
+            outlook.needsMajority && !outlook.isMajority(with: outlook.living)
         if isMinority || outlook.isSick || isOverdue(at: now) {
             if isMinority, block != .noMajority { isOvertaken = true }
             block = .noMajority
@@ -281,7 +304,7 @@ public struct WriteLease: Sendable {
             grants[origin] = nil
             promises.give(theirs, to: origin, at: atMs)
             let grant = Grant(
-                ticket: theirs.ticket, marks: outlook.marks, askedMs: theirs.sentMs,
+                ticket: theirs.ticket, marks: outlook.named ?? outlook.marks, askedMs: theirs.sentMs,
                 afterMs: promises.lastStampMs(of: theirs.without),
                 bypass: promises.reportBypass(of: origin, at: now))
             outputs.append(.send(.grant(grant), to: origin))
@@ -299,7 +322,7 @@ public struct WriteLease: Sendable {
         consulted = outlook.living
         grants = [:]
         repeatDueMs = now
-        fetchDueMs = now + Self.majorityWaitMs
+        fetchDueMs = now + (outlook.named == nil ? Self.majorityWaitMs : 0)
         isDoubtful = false
         phase = .asking
         promises.stopRenewing(ask.without)
@@ -312,14 +335,6 @@ public struct WriteLease: Sendable {
         grants = grants.filter { origin, grant in
             consulted.contains(origin) && (!outlook.needsMajority || now < grant.askedMs + leaseMs)
         }
-        if now >= repeatDueMs {
-            repeatDueMs = now + Self.repeatMs
-            (ask.sentMs, ask.stampMs) = (now, now + stampOffsetMs)
-            // A member that was passed over is asked too: its grant shows that it has recovered.
-            for origin in heard.sorted() {
-                outputs.append(.send(grants[origin] == nil ? .ask(ask) : .renew(ask), to: origin))
-            }
-        }
         func holders(of origin: Origin) -> [Origin] {
             guard origin != me, let mark = outlook.marks[origin] else { return [] }
             return grants.filter { $1.marks[origin] ?? mark > mark }.keys.sorted()
@@ -328,6 +343,16 @@ public struct WriteLease: Sendable {
             grants[$0] == nil || !holders(of: $0).isEmpty || outlook.owing.contains($0)
         }
         let holder = outlook.marks.keys.sorted().flatMap(holders).first
+        if now >= repeatDueMs {
+            repeatDueMs = now + Self.repeatMs
+            (ask.sentMs, ask.stampMs) = (now, now + stampOffsetMs)
+            // A member that was passed over is asked too: its grant shows that it has recovered.
+            for origin in heard.sorted() {
+                // After a relay the holder's grant names other marks.
+                let asks = grants[origin] == nil || (outlook.named != nil && origin == holder)
+                outputs.append(.send(asks ? .ask(ask) : .renew(ask), to: origin))
+            }
+        }
         let mustWait =
             outlook.needsMajority
             ? holder != nil && flaw != .absentChangesIgnored
@@ -339,12 +364,12 @@ public struct WriteLease: Sendable {
             return arrive(at: now, hasAll: holder == nil, outlook, &outputs)
         }
         if late.isEmpty, outlook.needsMajority, let holder, now >= fetchDueMs {
-            fetchDueMs = now + Self.patienceMs
+            fetchDueMs = now + (outlook.named == nil ? Self.patienceMs : Self.repeatMs)
             outputs.append(.fetch(from: holder))
         }
         guard waitedMs >= Self.patienceMs else { return }
-        let rest = consulted.count - late.count
-        guard !late.isEmpty, !outlook.needsMajority || outlook.isMajority(withOthers: rest) else {
+        let rest = consulted.subtracting(late)
+        guard !late.isEmpty, !outlook.needsMajority || outlook.isMajority(with: rest) else {
             block = .noMajority
             return
         }
@@ -364,15 +389,15 @@ public struct WriteLease: Sendable {
         holdLease(at: now, outlook, &outputs)
         outputs.append(
             .arrive(
-                hasMajority: hasAll && outlook.isMajority(withOthers: grants.count),
+                hasMajority: hasAll && outlook.isMajority(with: grants.keys),
                 afterMs: flaw == .formerStampsIgnored ? 0 : afterMs))
     }
 
     private mutating func holdLease(at now: Int64, _ outlook: Outlook, _ outputs: inout [Output]) {
         leaseEndMs = .max
-        guard outlook.needsMajority else { return }
-        let newest = grants.values.map(\.askedMs).sorted(by: >).dropFirst(
-            outlook.marks.count / 2 - 1)
+        guard outlook.needsMajority, outlook.quorum > 0 else { return }
+        grants = grants.filter { outlook.votes($0.key) }
+        let newest = grants.values.map(\.askedMs).sorted(by: >).dropFirst(outlook.quorum - 1)
         leaseEndMs = newest.first.map { $0 + leaseMs } ?? now
         // A stamp from a faster clock can carry this node's stamps past those that it has announced.
         // The next home would not go above them, so the lease ends as if that time had passed.

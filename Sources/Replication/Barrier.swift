@@ -8,15 +8,15 @@ public enum Barrier: Sendable {
     /// The thread has all changes that the shard has made so far.
     case sent
     /// The shard admits no more writes that need the home. The admitted writes are done, or have
-    /// reached the shard of their key.
-    case closed
+    /// reached the shard of their key. nil stands for the home of the tables that are not spread.
+    case closed(GroupSet?)
     /// After all shards are closed: the admitted writes are done, and the thread has their changes.
     case drained
     /// These versions, or newer ones, are on the disk. Only this barrier can fail.
     case stored([Entry])
 }
 
-/// How many of the other members have applied this node's changes.
+/// How many of the other members, or of a group's other holders, have applied this node's changes.
 public struct Receipts: Sendable {
     public var count: Int
     public var others: Int

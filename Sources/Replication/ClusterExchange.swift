@@ -46,12 +46,15 @@ public import Synchronization
         case home(hasMajority: Bool, after: Stamp)
         /// Why writes are held up; nil: they are not. It overtakes the other parcels.
         case block(WriteBlock?)
+        /// What `home` and `block` are for the homes of groups.
+        case groupHomes(GroupSet, after: Stamp)
+        case groupBlocks(slow: GroupSet, refused: GroupSet)
         /// There is work for the hooks. Sent to shard 0, by any thread. It overtakes the other parcels.
         case hooks
         /// It overtakes the other parcels.
         case flows(FlowNews)
-        /// See `WriteLease.Output.overtaken`.
-        case overtaken
+        /// See `WriteLease.Output.overtaken`. nil stands for the home of the tables that are not spread.
+        case overtaken(GroupSet?)
         /// A member was last heard at this time of day, or is heard again.
         case silent(Origin, sinceMs: Int64)
         case returned(Origin, atMs: Int64)
@@ -102,6 +105,7 @@ public import Synchronization
         case passed(number: UInt64)
         case failed(number: UInt64)
         case wantHome(anew: Bool)
+        case wantGroupHome(Int, anew: Bool)
         case disk(shard: Int, isFull: Bool)
         case wantReceipts(ReceiptWait)
         case askPeers(PeerQuery)
@@ -128,6 +132,7 @@ public import Synchronization
     /// The end of the lease under which the shards may run read-modify-write commands (see `WriteLease`),
     /// by the monotonic clock.
     public let homeUntilMs = Atomic<UInt64>(0)
+    private let groupHomesUntilMs = UnsafeMutablePointer<Atomic<UInt64>>.allocate(capacity: Slot.groups)
     /// `ClusterClock.offsetMs`.
     public let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
     /// This node's writes that lost to those of a member which was out of reach.
@@ -156,6 +161,7 @@ public import Synchronization
 
     public init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
         unsafe newestStamp.initialize(to: Atomic(0))
+        for group in 0..<Slot.groups { unsafe (groupHomesUntilMs + group).initialize(to: Atomic(0)) }
         self.shardWakers = shardWakers
         startsNew = cluster?.isNew ?? false
         startsAs = cluster?.origin ?? 0
@@ -177,6 +183,15 @@ public import Synchronization
     public var mayHaveOldMembers: Bool { view.withLock { $0?.mayHaveOldMembers ?? false } }
 
     public var shardCount: Int { shardWakers.count }
+
+    /// What `homeUntilMs` is for the home of a group.
+    public func groupHomeUntilMs(of group: Int) -> UInt64 {
+        unsafe groupHomesUntilMs[group].load(ordering: .acquiring)
+    }
+
+    func lendHome(of group: Int, untilMs: UInt64) {
+        unsafe groupHomesUntilMs[group].store(untilMs, ordering: .releasing)
+    }
 
     // MARK: The thread's life
 

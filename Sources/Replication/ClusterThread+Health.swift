@@ -87,7 +87,7 @@ extension ClusterThread {
     private var ownHealth: Health {
         if !health.fullShards.isEmpty { return .diskFull }
         if clock.isFar { return .clock }
-        if home.isOverdue(at: nowMs) { return .overdue }
+        if home.isOverdue(at: nowMs) || groupHomes.isOverdue(at: nowMs) { return .overdue }
         return health.behindSinceMs.map { nowMs - $0 >= Self.behindMs } == true ? .behind : .well
     }
 

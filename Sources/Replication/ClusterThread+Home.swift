@@ -1,4 +1,4 @@
-import Cluster
+public import Cluster
 import Engine
 import Keyspace
 import Machine
@@ -10,12 +10,15 @@ public struct ReceiptWait: Sendable {
     public var number: UInt64
     /// How many members must acknowledge; nil: all live members.
     var count: Int?
+    /// Only the holders of these groups count, and the group with the fewest decides.
+    var groups: GroupSet
     var timeoutMs: Int64
 
-    public init(shard: Int, number: UInt64, count: Int?, timeoutMs: Int64) {
+    public init(shard: Int, number: UInt64, count: Int?, groups: GroupSet, timeoutMs: Int64) {
         self.shard = shard
         self.number = number
         self.count = count
+        self.groups = groups
         self.timeoutMs = timeoutMs
     }
 }
@@ -36,6 +39,8 @@ extension ClusterThread {
         awaitsContact = true
         exchange.homeUntilMs.store(0, ordering: .releasing)
         home.doubt(at: nowMs)
+        groupHomes.doubt(at: nowMs)
+        lendHomes(of: .all)
     }
 
     func noteAlive(_ origin: Origin) {
@@ -48,6 +53,7 @@ extension ClusterThread {
         // Until now no member could answer, and this node could not see which changes it lacks.
         // So its request for the home starts again, with the whole timeout.
         home.doubt(at: nowMs)
+        groupHomes.doubt(at: nowMs)
     }
 
     var others: [Origin] { journal.next.membership.origins.filter { $0 != journal.next.origin } }
@@ -85,14 +91,24 @@ extension ClusterThread {
 
     private func lendHome() {
         guard home.isHere else { return }
-        let endMs = min(turnMs + leaseMs, UInt64(max(0, home.leaseEndMs)))
-        exchange.homeUntilMs.store(endMs, ordering: .releasing)
+        exchange.homeUntilMs.store(lentUntilMs(home.leaseEndMs), ordering: .releasing)
     }
+
+    func lentUntilMs(_ leaseEndMs: Int64) -> UInt64 { min(turnMs + leaseMs, UInt64(max(0, leaseEndMs))) }
 
     // MARK: Notes
 
     func send(_ note: PeerMessage, to origin: Origin) {
+        if note.namesOwnMark, let replica { carryOut(replica.catchUp(origin)) }
         link?.publish("h.\(origin)", note.packed(from: journal.next.origin))
+    }
+
+    /// The stamps of a node with a wrong clock would become those of the next home.
+    func comesFromFuture(_ note: PeerMessage) -> Bool {
+        switch note {
+        case .ask(let ask), .renew(let ask): isFarAhead(ms: ask.stampMs)
+        default: false
+        }
     }
 
     func receiveMessage(_ payload: [UInt8]) {
@@ -100,12 +116,12 @@ extension ClusterThread {
             journal.next.membership[sender] != nil
         else { return }
         noteAlive(sender)
-        // The stamps of a node with a wrong clock would become those of the next home.
-        if case .ask(let ask) = note, isFarAhead(ms: ask.stampMs) { return }
-        if case .renew(let ask) = note, isFarAhead(ms: ask.stampMs) { return }
+        if comesFromFuture(note) { return }
         if let answer = home.receive(note, from: sender, at: nowMs) { send(answer, to: sender) }
         switch note {
         case .ask, .grant, .renew, .renewed: break
+        case .groups(let map, let notes): receive(notes, under: map, from: sender)
+        case .askRelay: relayForHome()
         case .health(let reported, let clocks):
             clock.note(clocks, of: sender, at: nowMs)
             health.clockCheckedMs = min(health.clockCheckedMs, nowMs + 1)
@@ -118,6 +134,7 @@ extension ClusterThread {
         case .receipt(let mark, _): receipts[sender] = max(mark, receipts[sender] ?? mark)
         case .farewell:
             members.add(sender, at: nil)
+            groupHomes.farewell(of: sender, at: nowMs)
             strong.group.expectHandover(at: nowMs)
         case .resend(let mark): carryOut(replica?.resend(after: mark, to: sender) ?? [])
         case .claimTurn(let since): strong.turns.claimed(by: sender, since: since, at: nowMs)
@@ -134,8 +151,8 @@ extension ClusterThread {
             // A repeated question finds the connection closed, so the first answer counts.
             if queries[id]?.connections[sender] == nil { queries[id]?.connections[sender] = rows }
         case .standing(let zone, let report): noteStanding(of: sender, zone: zone, report)
-        case .askVersions(let id, let versions):
-            guard !isClosed, !isCrowded else { return }
+        case .askVersions(let id, let versions, let map):
+            guard !isClosed, !isCrowded, replica?.confirmsSplices(underMap: map) == true else { return }
             setBarrier(.stored(versions)) { $0.send(.hasVersions(id: id), to: sender) }
         case .hasVersions(let id): queries[id]?.counts[sender] = 1
         }
@@ -163,9 +180,9 @@ extension ClusterThread {
         let trouble: WriteBlock? =
             standing ?? (clock.isFar ? .clock : health.fullShards.isEmpty ? nil : .diskFull)
         if let replica {
-            for output in home.tick(at: nowMs, outlook(replica, isSick: trouble != nil)) {
-                carryOut(output)
-            }
+            let outlook = outlook(replica, isSick: trouble != nil)
+            tendGroupHomes(outlook, replica)
+            for output in home.tick(at: nowMs, commonOutlook(outlook, replica)) { carryOut(output) }
             lendHome()
         }
         let block = trouble ?? home.block
@@ -173,6 +190,13 @@ extension ClusterThread {
         health.block = block
         exchange.sendAll(.block(block))
         viewDueMs = 0
+    }
+
+    private func commonOutlook(_ cluster: WriteLease.Outlook, _ replica: Replica) -> WriteLease.Outlook {
+        guard replica.map != nil else { return cluster }
+        var outlook = cluster
+        outlook.named = groupHomes.taken.named(for: nil, replica.origin, cluster.marks, horizon: replica.horizon)
+        return outlook
     }
 
     private func outlook(_ replica: Replica, isSick: Bool) -> WriteLease.Outlook {
@@ -200,20 +224,25 @@ extension ClusterThread {
         case .send(let note, let origin): send(note, to: origin)
         case .arrive(let hasMajority, let afterMs):
             unread = []
-            let stamp = Stamp(
-                milliseconds: isFarAhead(ms: afterMs) ? 0 : afterMs, counter: 0, origin: 0)
+            let stamp = floor(afterMs: afterMs)
             setBarrier(.merged) { $0.openHome(hasMajority: hasMajority, after: stamp) }
-        case .leave: setBarrier(.closed) { $0.setBarrier(.drained) { $0.home.left() } }
-        case .fetch(let origin): askCopy(of: origin)
-        case .overtaken: exchange.sendAll(.overtaken)
-        case .passedOver(let origin):
-            log.warn(
-                "member passed over", ("addr", journal.next.membership[origin]?.address ?? ""),
-                (
-                    "hint",
-                    "it does not hand over its changes: those that WAIT did not confirm may be lost"
-                ))
+        case .leave: setBarrier(.closed(nil)) { $0.setBarrier(.drained) { $0.home.left() } }
+        case .fetch(let origin):
+            if replica?.map == nil { askCopy(of: origin) } else { send(.askRelay, to: origin) }
+        case .overtaken: exchange.sendAll(.overtaken(nil))
+        case .passedOver(let origin): warnOfPassing(origin)
         }
+    }
+
+    /// The stamp after which a new home writes.
+    func floor(afterMs: Int64) -> Stamp {
+        Stamp(milliseconds: isFarAhead(ms: afterMs) ? 0 : afterMs, counter: 0, origin: 0)
+    }
+
+    func warnOfPassing(_ origin: Origin) {
+        log.warn(
+            "member passed over", ("addr", journal.next.membership[origin]?.address ?? ""),
+            ("hint", "it does not hand over its changes: those that WAIT did not confirm may be lost"))
     }
 
     private func openHome(hasMajority: Bool, after stamp: Stamp) {
@@ -237,28 +266,39 @@ extension ClusterThread {
     func tendReceipts() {
         guard !receiptWaits.isEmpty else { return }
         let (others, living) = (others, responsive)
-        var wanted: [Origin: Mark] = [:]
+        // For each member and home, the lowest mark that a client waits for.
+        var wanted: [Origin: [Int?: Mark]] = [:]
         for place in receiptWaits.indices where !hasUnchainedWrites {
             receiptWaits[place].mark = receiptWaits[place].mark ?? replica?.end
         }
         receiptWaits = receiptWaits.filter { wait, mark, endMs in
             let mark = mark ?? Mark(.max, .max)
-            let missing = others.filter { receipts[$0] ?? Mark(0, 0) < mark }
-            let count = others.count - missing.count
-            let isEnough =
-                wait.count.map { count >= min($0, others.count) }
-                ?? living.isDisjoint(with: missing)
-            guard isEnough || nowMs >= endMs else {
-                for origin in missing { wanted[origin] = min(mark, wanted[origin] ?? mark) }
-                return true
+            var fewest: Receipts?
+            var isEnough = true
+            for group in wait.groups.isEmpty ? [nil] : wait.groups.map(Optional.some) {
+                let (all, missing) =
+                    group.map { groupHomes.holders(of: $0, upTo: mark) }
+                    ?? (others, others.filter { receipts[$0] ?? Mark(0, 0) < mark })
+                let count = all.count - missing.count
+                if count < fewest?.count ?? .max { fewest = Receipts(count: count, others: all.count) }
+                if wait.count.map({ count >= min($0, all.count) }) ?? living.isDisjoint(with: missing) {
+                    continue
+                }
+                isEnough = false
+                for origin in missing {
+                    wanted[origin, default: [:]][group] = min(mark, wanted[origin]?[group] ?? mark)
+                }
             }
-            exchange.send(
-                .receipts(number: wait.number, Receipts(count: count, others: others.count)),
-                to: wait.shard)
+            guard isEnough || nowMs >= endMs, let fewest else { return true }
+            exchange.send(.receipts(number: wait.number, fewest), to: wait.shard)
             return false
         }
         guard nowMs >= checkDueMs else { return }
         checkDueMs = nowMs + Self.checkEveryMs
-        for (origin, mark) in wanted { send(.check(mark), to: origin) }
+        for (origin, marks) in wanted {
+            if let mark = marks[nil] { send(.check(mark), to: origin) }
+            let notes = marks.compactMap { group, mark in group.map { GroupNote($0, .check(mark)) } }
+            if !notes.isEmpty { send(.groups(map: groupHomes.number, notes), to: origin) }
+        }
     }
 }

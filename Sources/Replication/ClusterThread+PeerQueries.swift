@@ -91,8 +91,8 @@ extension ClusterThread {
                 let isOver = silent.isEmpty || isLate
                 result = isOver ? query.counts.values.reduce(0, +) : nil
             case .versions(let versions):
-                question = .askVersions(id: id, versions)
-                silent = others.filter { query.counts[$0] == nil }
+                question = .askVersions(id: id, versions, map: replica?.map?.number ?? 0)
+                silent = keepers(of: versions).filter { query.counts[$0] == nil }
                 isLate =
                     nowMs - query.beganMs >= PeerQuery.versionsTimeoutMs
                     || !responsive.isSuperset(of: silent)
@@ -119,6 +119,17 @@ extension ClusterThread {
                 for origin in silent { send(question, to: origin) }
             }
         }
+    }
+
+    /// The other members that keep any of these records.
+    private func keepers(of entries: [Entry]) -> [Origin] {
+        guard let map = replica?.map else { return others }
+        var groups: GroupSet = []
+        for entry in entries {
+            guard let group = journal.group(of: entry, under: map) else { return others }
+            groups.insert(group: group)
+        }
+        return others.filter { origin in groups.contains { map.groups[$0].roles[origin] != nil } }
     }
 
     func sendEnd(_ id: UInt64, to asker: Origin) {

@@ -116,6 +116,10 @@ final class ClusterThread {
 
     // The state of the home protocol and of acknowledgements.
     var home = WriteLease(0, silenceMs: 0, firstTicket: 0, at: 0)
+    var groupHomes = GroupHomes(0, silenceMs: 0, firstTicket: 0)
+    /// The map's list of tables as the homes last saw it, and the barriers that its changes have set.
+    var homesTables: Set<[UInt8]>?
+    var drainingCount = 0
     var takesMinorityWrites = false
     var relayingSinceMs: Int64?
     /// The members whose last changes this node has not seen since its start.
@@ -240,6 +244,8 @@ final class ClusterThread {
         home = WriteLease(
             file.origin, silenceMs: settings.silenceMaxMs,
             firstTicket: UInt64(max(0, wallMs)) << 10, at: nowMs)
+        groupHomes = GroupHomes(
+            file.origin, silenceMs: settings.silenceMaxMs, firstTicket: UInt64(max(0, wallMs)) << 10)
         isClosed = file.isNew
         if file.isNew { awaitsReplicasUntilMs = nowMs + Self.replicasPatienceMs }
         enter()
@@ -471,6 +477,7 @@ final class ClusterThread {
         case .passed(let number): passed(number)
         case .failed(let number): barriers[number] = nil
         case .wantHome(let anew): home.want(anew: anew, at: nowMs)
+        case .wantGroupHome(let group, let anew): groupHomes.want(group, anew: anew, at: nowMs)
         case .disk(let shard, isFull: true): health.fullShards.insert(shard)
         case .disk(let shard, isFull: false): health.fullShards.remove(shard)
         case .wantReceipts(let wait): begin(wait)

@@ -18,6 +18,8 @@ extension Flaw {
             .overtakenIgnored:
             _ = try HomeTrial.run(seed: seed, flaw: flaw)
         case .feedGapSilent: try FeedTrial.run(seed: seed, flaw: flaw)
+        case .homeByOldMap: _ = try HomeTrial.run(seed: seed, flaw: flaw, isSpread: true)
+        case .draftsByOldMap: _ = try StrongTrial.run(seed: seed, flaw: flaw, isSpread: true)
         }
     }
 }

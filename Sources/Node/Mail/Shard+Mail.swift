@@ -64,8 +64,9 @@ extension Shard {
             byteCount: messageBytes(work), alignment: 8)
         unsafe write(work, ticket: ticket, to: message.baseAddress.unsafelyUnwrapped)
         clientMemory.hold(message.count)
-        awaitHome(line)
-        atHome { shard, refusal in
+        let group = unsafe homeGroup(of: work.key, in: work.table)
+        awaitHome(line, group)
+        atHome(group) { shard, refusal in
             shard.clientMemory.release(message.count)
             guard let refusal else { return unsafe shard.release(message, to: target) }
             unsafe shard.refuseWork(

@@ -37,7 +37,7 @@ extension Shard {
                 propose(work, from: line, ticket: ticket(&self))
                 return .pending
             }
-            switch work.readsFirst ? claimHome() : .here {
+            switch work.readsFirst ? claimHome(for: work) : .here {
             case .here: break
             case .refused(let block): return .done(.error(.serviceUnavailable, block.sentence))
             case .waits:

@@ -49,6 +49,7 @@ import Keyspace
     /// The number of changes sent to the cluster thread.
     var sentCount: UInt64 = 0
     var leaseWaiters = LeaseWaiters()
+    var groupWaiters = GroupWaiters()
     var isDiskFull = false
     /// The time of day for which each member was last out of reach.
     var absences: [Origin: ClosedRange<Int64>] = [:]

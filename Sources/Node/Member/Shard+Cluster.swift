@@ -48,6 +48,8 @@ extension Shard {
                 // On a full disk the other parcels wait behind a merge.
                 if case .block(let block) = parcel {
                     setBlock(block)
+                } else if case .groupBlocks(let slow, let refused) = parcel {
+                    setBlocks(slow: slow, refused: refused)
                 } else if case .hooks = parcel {
                     tendHooks()
                 } else if case .flows(let news) = parcel {
@@ -119,8 +121,11 @@ extension Shard {
         case .home(let hasMajority, let stamp):
             store.keyspace.restore(stamp)
             resumeAtHome(hasMajority: hasMajority)
-        case .block, .flows, .hooks: break
-        case .overtaken: withholdConfirmations()
+        case .groupHomes(let groups, let stamp):
+            store.keyspace.restore(stamp)
+            openHomes(of: groups)
+        case .block, .groupBlocks, .flows, .hooks: break
+        case .overtaken(let groups): withholdConfirmations(of: groups)
         case .silent(let origin, let sinceMs): peers.absences[origin] = sinceMs ... .max
         case .returned(let origin, let atMs):
             guard let sinceMs = peers.absences[origin]?.lowerBound else { break }

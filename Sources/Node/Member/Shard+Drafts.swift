@@ -132,6 +132,10 @@ extension Shard {
     private mutating func run(_ request: StrongRequest, in draft: Draft?) -> StrongRequest.Reply {
         let fail = request.fail
         guard let draft else { return { fail(&$0, .outOfMemory) } }
+        // The map is in the strong log, so the shard has the one that is in force at this sequence.
+        if let group = request.names.first.flatMap({ homeGroup(of: $0) }), !hasAll(of: group) {
+            return { fail(&$0, .notHere) }
+        }
         // A read can skip the draft, unless keys are locked: a read removes expired fields, and a
         // long command may rely on the record.
         if !request.writes, !hasLocks, draft.names.isDisjoint(with: request.names) {

@@ -10,9 +10,12 @@ import Wire
 /// step has a pending-reply slot or a slot in the account service, which bounds their number.
 struct LeaseWaiters {
     enum Condition {
-        case closed
+        /// The transactions of this round have ended. `isCommon`: so have the common home's users.
+        case closed(round: UInt32, isCommon: Bool)
         /// The requests that waited for locks, up to this number, have run.
         case unlocked(Int)
+        /// The long writes that began until this time have ended.
+        case finished(sinceMs: UInt64)
         /// The thread has the changes that were flushed.
         case sent(Peers.Flush)
         case synced(CommitPosition, untilMs: UInt64)
@@ -24,8 +27,7 @@ struct LeaseWaiters {
     var block: WriteBlock?
     var hasAsked = false
     var openedTurn: UInt32 = 0
-    /// How many admitted multi-step operations are running: transactions, and changes of accounts
-    /// and rules.
+    /// How many admitted changes of accounts and rules are running.
     var users = 0
     var lines: Set<UInt32> = []
     var steps: [(inout Shard, _ hasMajority: Bool) -> Void] = []
@@ -44,6 +46,11 @@ struct LeaseWaiters {
     var refusal: WriteBlock? { block == .slow ? nil : block }
 }
 
+extension Outcome {
+    /// The work was accepted, but this node has lost its group since. Nothing has run.
+    static var notHere: Outcome { .error(.serviceUnavailable, WriteBlock.moved.sentence) }
+}
+
 /// A read-modify-write runs only while this node is the cluster's home. See `WriteLease`.
 extension Shard {
     var receiptWaitCount: Int { mutating get { peers.leaseWaiters.receiptSteps.count } }
@@ -51,6 +58,8 @@ extension Shard {
     /// How long a change of access rights waits for a live member to acknowledge it.
     private static var receiptWaitMs: Int64 { 10_000 }
 
+    /// What `Outcome.notHere` is in RESP.
+    static var notHereReply: String { "-TRYAGAIN \(WriteBlock.moved.sentence)\r\n" }
     static var noMajority: StaticString { WriteBlock.noMajority.sentence }
     static var unconfirmed: StaticString {
         "Most nodes of the cluster did not confirm the change: it may still take effect"
@@ -60,9 +69,11 @@ extension Shard {
 
     /// Whether this node is the home, and so may run a write. If not, it asks to become the home. A
     /// plain write, which does not read first, goes on without a home that is slow or out of reach.
+    /// `group` comes from `homeGroup`.
     @inline(never)
-    mutating func claimHome(isPlain: Bool = false) -> LeaseWaiters.Claim {
+    mutating func claimHome(_ group: Int? = nil, isPlain: Bool = false) -> LeaseWaiters.Claim {
         guard store.isInCluster else { return .here }
+        if let group { return claimHome(ofGroup: group, isPlain: isPlain) }
         if let block = peers.leaseWaiters.refusal {
             return isPlain && !block.refusesAll ? .here : .refused(block)
         }
@@ -75,6 +86,11 @@ extension Shard {
         return isPlain && peers.leaseWaiters.block == .slow ? .here : .waits
     }
 
+    @inline(never)
+    mutating func claimHome(for work: TableWork) -> LeaseWaiters.Claim {
+        claimHome(unsafe homeGroup(of: work.key, in: work.table))
+    }
+
     /// The reply to a client's write while this node takes none at all.
     var writeRefusal: Outcome? {
         guard let block = peers.leaseWaiters.block, block.refusesAll else { return nil }
@@ -83,14 +99,17 @@ extension Shard {
 
     /// Call after `claimHome` has failed. Pauses the connection's input until this node is the
     /// home.
-    mutating func awaitHome(_ line: Line) {
+    mutating func awaitHome(_ line: Line, _ group: Int? = nil) {
         line.flags.insert(.awaitsHome)
+        peers.groupWaiters.lines[line.number] = group
+        if group != nil { return _ = peers.leaseWaiters.lines.remove(line.number) }
         peers.leaseWaiters.lines.insert(line.number)
     }
 
     /// Call after `claimHome` has failed. Calls `step` once this node is the home, or with the
     /// reason why it cannot be.
-    mutating func atHome(_ step: @escaping (inout Shard, WriteBlock?) -> Void) {
+    mutating func atHome(_ group: Int? = nil, _ step: @escaping (inout Shard, WriteBlock?) -> Void) {
+        if let group { return peers.groupWaiters.steps.append((group, step)) }
         peers.leaseWaiters.steps.append { shard, _ in
             let refusal = shard.peers.leaseWaiters.refusal
             step(&shard, refusal)
@@ -128,6 +147,7 @@ extension Shard {
             peers.leaseWaiters.woken = []
         }
         wakeLines()
+        if store.share != nil { reviewGroupWaiters() }
     }
 
     private mutating func runSteps(hasMajority: Bool) {
@@ -157,15 +177,15 @@ extension Shard {
     // MARK: Receipts
 
     /// Calls `step` once all living members, or `count` members, have applied the changes that this
-    /// node has made so far, or when the time is over.
+    /// node has made so far, or when the time is over. With `groups`, only their holders count.
     mutating func afterReceipts(
-        count: Int? = nil, timeoutMs: Int64? = nil,
+        count: Int? = nil, of groups: GroupSet = [], timeoutMs: Int64? = nil,
         _ step: @escaping (inout Shard, Receipts) -> Void
     ) {
         guard store.isInCluster else { return step(&self, Receipts(count: 0, others: 0)) }
         peers.leaseWaiters.lastWait += 1
         let wait = ReceiptWait(
-            shard: number, number: peers.leaseWaiters.lastWait, count: count,
+            shard: number, number: peers.leaseWaiters.lastWait, count: count, groups: groups,
             timeoutMs: timeoutMs ?? Self.receiptWaitMs)
         peers.leaseWaiters.receiptSteps[wait.number] = step
         peers.exchange.send(.wantReceipts(wait))
@@ -194,11 +214,15 @@ extension Shard {
             let position = store.keyspace.position
             unsafe store.journal?.pointee.wantSync(upTo: position, from: 0)
             condition = .synced(position, untilMs: turn.nowMs + UInt64(PeerQuery.versionsTimeoutMs))
-        case .closed:
+        case .closed(let groups):
             // Connections that waited for the home get one turn before it is given up again.
             if peers.leaseWaiters.openedTurn == turn.number { return false }
-            peers.leaseWaiters.isOpen = false
-            condition = .closed
+            if let groups {
+                peers.groupWaiters.open.subtract(groups)
+            } else {
+                peers.leaseWaiters.isOpen = false
+            }
+            condition = .closed(round: peers.groupWaiters.endRound(), isCommon: groups == nil)
         case .drained:
             readMailboxes()
             condition = .unlocked(transactions.locks.waitingNumbers.upperBound)
@@ -224,12 +248,18 @@ extension Shard {
 
     private mutating func isMet(_ condition: inout LeaseWaiters.Condition) -> Bool {
         switch condition {
-        case .closed:
+        case .closed(let round, let isCommon):
             publishMailboxes()
-            return peers.leaseWaiters.users == 0 && !hasUnsentMail()
+            if isCommon, peers.leaseWaiters.users > 0 { return false }
+            let end = store.share == nil ? peers.groupWaiters.round : round
+            return !peers.groupWaiters.hasTransactions(upTo: end) && !hasUnsentMail()
         case .unlocked(let end):
-            guard transactions.locks.waitingNumbers.lowerBound >= end, !hasLongHomeWrite
-            else { return false }
+            guard transactions.locks.waitingNumbers.lowerBound >= end else { return false }
+            // Under a map the homes that stay open admit more long writes.
+            condition = .finished(sinceMs: store.share == nil ? .max : turn.nowMs)
+            return isMet(&condition)
+        case .finished(let sinceMs):
+            guard !hasLongWrite(since: sinceMs) else { return false }
             condition = .sent(flushChanges())
             sendSafeChanges()
             tendTransfers()

@@ -80,5 +80,8 @@ extension Shard {
         setBlock(nil)
         resumeAtHome(hasMajority: true)
         peers.leaseWaiters.isOpen = false
+        setBlocks(slow: [], refused: [])
+        openHomes(of: .all)
+        peers.groupWaiters.open = []
     }
 }

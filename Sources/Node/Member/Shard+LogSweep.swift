@@ -1,3 +1,4 @@
+import Cluster
 import Keyspace
 import Machine
 import Replication
@@ -35,35 +36,51 @@ extension Shard {
         if 2 * nodes.count(where: \.isAlive) <= nodes.count {
             peers.chores.left.removeAll(where: \.needsMajority)
         }
+        if let share = store.share {
+            let left = peers.chores.left
+            peers.chores.left = left.filter { homeGroup(of: $0.head).map(share.served.has) ?? true }
+        }
         guard let first = peers.chores.left.first else { return }
-        let isStrong = store.isStrong(first.head.table)
+        let decider = decider(of: first)
         let step = { (shard: inout Shard, mayRun: Bool) in
             shard.peers.chores.isWaiting = false
-            guard mayRun else { return shard.peers.chores.left = [] }
-            shard.runLogChores { $0 == isStrong }
+            if mayRun { return shard.runLogChores { $0 == decider } }
+            let left = shard.peers.chores.left
+            shard.peers.chores.left = left.filter { shard.decider(of: $0) != decider }
         }
         peers.chores.isWaiting = true
-        if isStrong {
+        if decider.isStrong {
             if !afterAgreement(step) { step(&self, false) }
             return
         }
-        switch claimHome() {
+        switch claimHome(decider.group) {
         case .here: step(&self, true)
         case .refused: step(&self, false)
-        case .waits: atHome { step(&$0, $1 == nil) }
+        case .waits: atHome(decider.group) { step(&$0, $1 == nil) }
         }
     }
 
-    /// Runs the chores that `mayRun`, which is given whether the table is strong.
-    private mutating func runLogChores(_ mayRun: (Bool) -> Bool) {
+    /// Who must agree to a chore: the strong log, or the home of a group, or the common home.
+    private struct Decider: Equatable {
+        var isStrong: Bool
+        var group: Int?
+    }
+
+    private mutating func decider(of chore: LogChore) -> Decider {
+        Decider(isStrong: store.isStrong(chore.head.table), group: homeGroup(of: chore.head))
+    }
+
+    private mutating func runLogChores(_ mayRun: (Decider) -> Bool) {
         let endNs = Clock.monotonicNs() + Self.sweepNsMax
         var budget = Self.droppedPerTurnMax
         let chores = peers.chores.left
         let waitsForLocks = turn.nowMs < peers.chores.foundMs + Self.lockPatienceMs
         var lockedCount = 0
         peers.chores.left = chores.filter { chore in
-            let isStrong = store.isStrong(chore.head.table)
-            guard mayRun(isStrong), budget > 0, Clock.monotonicNs() < endNs else { return true }
+            let decider = decider(of: chore)
+            guard mayRun(decider), budget > 0, Clock.monotonicNs() < endNs else { return true }
+            // The strong records of a group that has moved away are out of date.
+            guard decider.group.map({ hasAll(of: $0) }) ?? true else { return false }
             let hash = unsafe chore.head.key.withUnsafeBytes {
                 unsafe store.keyspace.hashing.hash(chore.head.table, $0)
             }
@@ -72,7 +89,7 @@ extension Shard {
                 return waitsForLocks
             }
             var isDone = true
-            if chore.trims, isStrong {
+            if chore.trims, decider.isStrong {
                 let request = StrongRequest(
                     [chore.head], writes: true,
                     run: { shard in

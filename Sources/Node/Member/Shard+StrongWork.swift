@@ -128,6 +128,7 @@ extension Shard {
         switch failure {
         case .noMajority: .error(.serviceUnavailable, noMajority)
         case .unconfirmed: .error(.serviceUnavailable, unconfirmed)
+        case .notHere: .notHere
         case .outOfMemory: .outOfMemory
         case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
         case .tooLarge: .error(.contentTooLarge, "A value in a cluster has at most 14 MiB")

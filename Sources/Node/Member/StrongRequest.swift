@@ -11,6 +11,8 @@ final class StrongRequest {
         case noMajority
         /// The request may still take effect.
         case unconfirmed
+        /// This node no longer holds the group of the request's keys. The request has no effect.
+        case notHere
         case outOfMemory
         /// The request's records do not fit in one proposal.
         case tooLarge

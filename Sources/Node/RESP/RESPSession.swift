@@ -1,5 +1,6 @@
 import Buffers
 import Glibc
+import Cluster
 import Keyspace
 import Machine
 import RedisCommands
@@ -50,6 +51,9 @@ import Wire
     var awaitsAgreement = false
     var agreement: Bool? = nil
     var homeWrites = HomeWrites.none
+    /// The groups whose holders WAIT counts. The first write after a WAIT that succeeded starts anew.
+    var writtenGroups: GroupSet = []
+    var hasWaited = false
     /// CLIENT PAUSE is delaying this connection's next command.
     var isPaused = false
     /// The subcommand of `lastCommand`, if that has any.

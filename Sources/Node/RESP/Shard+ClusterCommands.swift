@@ -57,18 +57,35 @@ extension Shard {
         }
         // After WATCH the client reads, and a stale value would only make its EXEC fail.
         guard writes || (facts.command == .watch && !isQueued) else { return .proceed }
-        switch claimHome(isPlain: !readsFirst) {
-        case .here:
+        let homes =
+            store.share == nil ? NeededHomes() : unsafe homes(of: facts, words, sentBy: session)
+        switch claim(homes, isPlain: !readsFirst) {
+        case (.here, _):
+            if writes {
+                if unsafe session.pointee.hasWaited { unsafe session.pointee.writtenGroups = [] }
+                unsafe session.pointee.hasWaited = false
+                unsafe session.pointee.writtenGroups.formUnion(homes.groups)
+            }
             if writes, unsafe session.pointee.homeWrites != .overtaken {
                 let isOpen = unsafe readsFirst || session.pointee.homeWrites == .unconfirmed
                 unsafe session.pointee.homeWrites = isOpen ? .unconfirmed : .none
             }
             return .proceed
-        case .refused(let block): return writes ? unsafe refuseWrite(session, block) : .proceed
-        case .waits:
-            awaitHome(line)
+        case (.refused(let block), _): return writes ? unsafe refuseWrite(session, block) : .proceed
+        case (.waits, let group):
+            awaitHome(line, group)
             return .waits
         }
+    }
+
+    private mutating func homes(
+        of facts: CommandFacts, _ words: RESPWords, sentBy session: UnsafeMutablePointer<RESPSession>
+    ) -> NeededHomes {
+        guard var queue = unsafe session.pointee.queue else {
+            return unsafe homes(of: facts, words, in: session.pointee.context.table)
+        }
+        unsafe assignContexts(&queue, session)
+        return homes(of: queue)
     }
 
     private mutating func refuseWrite(
@@ -76,15 +93,17 @@ extension Shard {
     ) -> HookVerdict {
         if unsafe session.pointee.queue.take() != nil { unsafe session.pointee.unwatch() }
         let code = block == .diskFull ? "MISCONF" : block == .starting ? "LOADING" : "CLUSTERDOWN"
-        unsafe resp.pointee.out.add("-\(code) \(block.sentence)\r\n")
+        let reply = block == .moved ? Self.notHereReply : "-\(code) \(block.sentence)\r\n"
+        unsafe resp.pointee.out.add(reply)
         return .isAnswered
     }
 
-    /// See `WriteLease.Output.overtaken`.
-    mutating func withholdConfirmations() {
+    /// See `WriteLease.Output.overtaken`. nil stands for the common home.
+    mutating func withholdConfirmations(of groups: GroupSet?) {
         for number in unsafe resp.pointee.sessions {
             guard let session = unsafe transport.line(number).resp,
-                unsafe session.pointee.homeWrites == .unconfirmed
+                unsafe session.pointee.homeWrites == .unconfirmed,
+                unsafe groups?.intersection(session.pointee.writtenGroups).isEmpty != true
             else { continue }
             unsafe session.pointee.homeWrites = .overtaken
         }
@@ -93,17 +112,20 @@ extension Shard {
     /// Keeps this node the cluster's home until the transaction ends, if it writes.
     mutating func holdHome(for transaction: UnsafeMutablePointer<RESPTransaction>) {
         guard store.isInCluster, unsafe transaction.pointee.writes else { return }
-        unsafe transaction.pointee.holdsHome = true
-        holdHome()
+        unsafe transaction.pointee.homeRound = peers.groupWaiters.beginTransaction()
     }
 
-    /// Whether a long command that writes is in progress. Such a write needs this node to stay the
-    /// home.
-    var hasLongHomeWrite: Bool {
-        mutating get {
-            return unsafe resp.pointee.longCommands.indices.contains {
-                unsafe resp.pointee.longCommands[$0].pointee.head.facts.flags.contains(.write)
-            }
+    @inline(never)
+    mutating func releaseHome(for transaction: UnsafeMutablePointer<RESPTransaction>) {
+        unsafe peers.groupWaiters.endTransaction(of: transaction.pointee.homeRound)
+    }
+
+    /// Whether a long command that writes has been in progress since this time. Such a write needs
+    /// this node to stay the home.
+    mutating func hasLongWrite(since timeMs: UInt64) -> Bool {
+        unsafe resp.pointee.longCommands.indices.contains {
+            let long = unsafe resp.pointee.longCommands[$0]
+            return unsafe long.pointee.head.facts.flags.contains(.write) && long.pointee.sinceMs <= timeMs
         }
     }
 
@@ -132,20 +154,21 @@ extension Shard {
         line.flags.insert(.servesManyKeys)
         let (index, id) = unsafe (line.number, session.pointee.id)
         afterReceipts(
-            count: Int(count),
+            count: Int(count), of: unsafe session.pointee.writtenGroups,
             timeoutMs: timeoutMs == 0 ? Self.waitMsMax : min(timeoutMs, Self.waitMsMax)
         ) { shard, receipts in
-            let count = shard.confirmedCount(receipts, line: index, session: id)
-            shard.answerWaiting(ticket, ":\(count)\r\n")
+            let confirmed = shard.confirmedCount(receipts, of: Int(count), line: index, session: id)
+            shard.answerWaiting(ticket, ":\(confirmed)\r\n")
         }
         return .isAnswered
     }
 
-    private mutating func confirmedCount(_ receipts: Receipts, line: UInt32, session id: UInt64)
+    private mutating func confirmedCount(_ receipts: Receipts, of wanted: Int, line: UInt32, session id: UInt64)
         -> Int
     {
         guard let session = unsafe transport.line(line).resp, unsafe session.pointee.id == id
         else { return 0 }
+        unsafe session.pointee.hasWaited = receipts.count >= min(max(1, wanted), receipts.others)
         switch unsafe session.pointee.homeWrites {
         case .overtaken, .reported:
             unsafe session.pointee.homeWrites = .reported

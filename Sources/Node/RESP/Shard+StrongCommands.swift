@@ -276,6 +276,7 @@ extension Shard {
         case .noMajority: "-CLUSTERDOWN \(noMajority)\r\n"
         // Client libraries repeat a command after CLUSTERDOWN, which could apply this one twice.
         case .unconfirmed: "-UNCONFIRMED \(unconfirmed)\r\n"
+        case .notHere: notHereReply
         case .outOfMemory: "-OOM command not allowed when used memory > 'maxmemory'.\r\n"
         case .tooSlow:
             "-ERR a script on a strong table ends after 256 commands or 64 ms: nothing was changed\r\n"

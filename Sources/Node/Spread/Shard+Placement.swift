@@ -8,5 +8,6 @@ extension Shard {
         let former = store.share
         store.share = share
         adoptSources(after: former)
+        reviewGroupWaiters()
     }
 }

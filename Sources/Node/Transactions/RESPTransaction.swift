@@ -89,8 +89,8 @@ import Wire
     var isParked = false
     /// The client memory that the command takes while it is blocked.
     var heldForWaiting: HeldBytes? = nil
-    /// The cluster's home stays on this node until the transaction ends.
-    var holdsHome = false
+    /// Not 0: the home stays on this node until the transaction ends. See `GroupWaiters.round`.
+    var homeRound: UInt32 = 0
 
     /// Whether a command's reply goes to the client unchanged, so that the coordinator need not
     /// read it.

@@ -669,7 +669,7 @@ extension Shard {
     ) {
         store.releaseJournalRoom(unsafe transaction.pointee.reservedBytes)
         unsafe endWriter(transaction)
-        if unsafe transaction.pointee.holdsHome { releaseHome() }
+        if unsafe transaction.pointee.homeRound != 0 { unsafe releaseHome(for: transaction) }
         let waitsOn = unsafe transaction.pointee.waitsOn
         let isParked =
             unsafe transaction.pointee.isParked

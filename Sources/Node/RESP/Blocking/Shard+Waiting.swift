@@ -125,7 +125,7 @@ extension Shard {
     private mutating func mayServe(_ key: WaitingClients.WaitingKey) -> Bool {
         if !store.isInCluster || store.isStrong(key.table) { return true }
         if unsafe resp.pointee.waiting.hasOnlyReaders(key) { return true }
-        if case .here = claimHome() { return true }
+        if case .here = claimHome(homeGroup(of: RecordName(table: key.table, key: key.name))) { return true }
         return false
     }
 
@@ -410,10 +410,10 @@ extension Shard {
 
     private mutating func tryAgain(_ ticket: UInt64) {
         guard let parked = unsafe resp.pointee.parked[ticket] else { return }
-        switch parked.queue.writes ? claimHome() : .here {
-        case .here: break
-        case .waits: return atHome { shard, _ in shard.tryAgain(ticket) }
-        case .refused: return peers.leaseWaiters.woken.append(ticket)
+        switch parked.queue.writes ? claim(homes(of: parked.queue), isPlain: false) : (.here, nil) {
+        case (.here, _): break
+        case (.waits, let group): return atHome(group) { shard, _ in shard.tryAgain(ticket) }
+        case (.refused, _): return peers.leaseWaiters.woken.append(ticket)
         }
         guard mail.pending.hasFreeForRequest else {
             return unsafe resp.pointee.called.append(ticket)

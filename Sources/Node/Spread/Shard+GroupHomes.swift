@@ -1,0 +1,168 @@
+import Cluster
+import Keyspace
+import RedisCommands
+import Replication
+import Storage
+import Wire
+
+/// One shard's view of the groups' homes, and its work that waits for them.
+struct GroupWaiters {
+    var open: GroupSet = []
+    var asked: GroupSet = []
+    var slow: GroupSet = []
+    var refused: GroupSet = []
+    var steps: [(group: Int, run: (inout Shard, WriteBlock?) -> Void)] = []
+    /// The group that each paused connection waits for.
+    var lines: [UInt32: Int] = [:]
+
+    /// Counts the barriers that have closed a home. Other homes stay open meanwhile, so a barrier
+    /// waits only for the transactions of earlier rounds.
+    private(set) var round: UInt32 = 1
+    private var transactions: [UInt32: Int] = [:]
+
+    mutating func beginTransaction() -> UInt32 {
+        transactions[round, default: 0] += 1
+        return round
+    }
+
+    mutating func endTransaction(of round: UInt32) {
+        transactions[round] = transactions[round].flatMap { $0 > 1 ? $0 - 1 : nil }
+    }
+
+    /// Returns the round that has ended.
+    mutating func endRound() -> UInt32 {
+        defer { round = max(1, round &+ 1) }
+        return round
+    }
+
+    func hasTransactions(upTo end: UInt32) -> Bool {
+        transactions.keys.contains { Int32(bitPattern: end &- $0) >= 0 }
+    }
+}
+
+/// The homes that a command of RESP needs.
+struct NeededHomes {
+    var groups: GroupSet = []
+    /// The home of the tables that are not spread.
+    var needsCommon = true
+}
+
+/// Each group of the spread tables has a home of its own. See `GroupHomes`.
+extension Shard {
+    /// The group whose home runs the writes of a key; nil: the key's table is not spread.
+    @inline(never)
+    mutating func homeGroup(of key: UnsafeRawBufferPointer, in table: TableNumber) -> Int? {
+        store.isSpread(table) ? unsafe store.group(of: key, in: table) : nil
+    }
+
+    mutating func homeGroup(of name: RecordName) -> Int? {
+        unsafe name.key.withUnsafeBytes { unsafe homeGroup(of: $0, in: name.table) }
+    }
+
+    /// Whether this node has every record of a group, and so may run its writes.
+    func hasAll(of group: Int) -> Bool { store.share.map { $0.map.hasAll(of: group, $0.me) } ?? true }
+
+    // MARK: Claiming
+
+    mutating func claimHome(ofGroup group: Int, isPlain: Bool) -> LeaseWaiters.Claim {
+        if let block = refusal(of: group) {
+            return isPlain && !block.refusesAll ? .here : .refused(block)
+        }
+        let isOpen = peers.groupWaiters.open.has(group)
+        if isOpen, turn.nowMs < peers.exchange.groupHomeUntilMs(of: group) { return .here }
+        if !peers.groupWaiters.asked.has(group) {
+            peers.groupWaiters.asked.insert(group: group)
+            peers.exchange.send(.wantGroupHome(group, anew: isOpen))
+        }
+        return isPlain && peers.groupWaiters.slow.has(group) ? .here : .waits
+    }
+
+    private mutating func refusal(of group: Int) -> WriteBlock? {
+        guard hasAll(of: group) else { return .moved }
+        return peers.leaseWaiters.refusal ?? (peers.groupWaiters.refused.has(group) ? .noMajority : nil)
+    }
+
+    /// Asks for all homes at once. Returns the worst answer, and the home that gave it.
+    mutating func claim(_ homes: NeededHomes, isPlain: Bool) -> (LeaseWaiters.Claim, group: Int?) {
+        var worst: (LeaseWaiters.Claim, group: Int?) =
+            (homes.needsCommon ? claimHome(isPlain: isPlain) : .here, nil)
+        for group in homes.groups {
+            if case .refused = worst.0 { break }
+            let claim = claimHome(ofGroup: group, isPlain: isPlain)
+            if case .here = claim { continue }
+            worst = (claim, group)
+        }
+        return worst
+    }
+
+    @inline(never)
+    mutating func homes(of facts: CommandFacts, _ words: RESPWords, in table: TableNumber)
+        -> NeededHomes
+    {
+        guard store.isSpread(table) else { return NeededHomes() }
+        var groups: GroupSet = []
+        for place in facts.keys(words) {
+            groups.insert(group: unsafe store.group(of: words[place], in: table))
+        }
+        return NeededHomes(groups: groups, needsCommon: groups.isEmpty)
+    }
+
+    /// The entries must have their contexts.
+    mutating func homes(of queue: CommandQueue) -> NeededHomes {
+        guard store.share != nil else { return NeededHomes() }
+        var all = NeededHomes(needsCommon: false)
+        for (number, entry) in queue.entries.enumerated() {
+            let facts = entry.facts
+            guard facts.flags.contains(.write) || facts.command.mayWriteByScript else { continue }
+            let one = queue.withWords(number) { homes(of: facts, $0, in: entry.context.table) }
+            all.groups.formUnion(one.groups)
+            all.needsCommon = all.needsCommon || one.needsCommon
+        }
+        return all
+    }
+
+    // MARK: Resuming
+
+    mutating func openHomes(of groups: GroupSet) {
+        peers.groupWaiters.open.formUnion(groups)
+        peers.leaseWaiters.openedTurn = turn.number
+        takeNewRules()
+        serveWaiting()
+        resumeWaiters(of: groups)
+    }
+
+    mutating func setBlocks(slow: GroupSet, refused: GroupSet) {
+        (peers.groupWaiters.slow, peers.groupWaiters.refused) = (slow, refused)
+        reviewGroupWaiters()
+    }
+
+    /// Call when the map or a reason to refuse writes has changed.
+    mutating func reviewGroupWaiters() {
+        resumeWaiters(of: GroupSet { refusal(of: $0) != nil })
+        // A plain write goes on without a slow home, and a command may belong to another node now.
+        wakeLines { line, _ in unsafe line.resp != nil }
+        unsafe resp.pointee.called += peers.leaseWaiters.woken
+        peers.leaseWaiters.woken = []
+    }
+
+    /// Each of these groups has its home here, or a refusal.
+    private mutating func resumeWaiters(of groups: GroupSet) {
+        peers.groupWaiters.asked.subtract(groups)
+        let steps = peers.groupWaiters.steps
+        peers.groupWaiters.steps.removeAll { groups.has($0.group) }
+        for step in steps where groups.has(step.group) {
+            let refusal = refusal(of: step.group)
+            step.run(&self, refusal)
+        }
+        wakeLines { _, group in groups.has(group) }
+    }
+
+    private mutating func wakeLines(where mayGoOn: (Line, _ group: Int) -> Bool) {
+        for (number, group) in peers.groupWaiters.lines {
+            let line = transport.line(number)
+            guard mayGoOn(line, group) else { continue }
+            peers.groupWaiters.lines[number] = nil
+            if line.flags.remove(.awaitsHome) != nil, line.state == .open { makeRunnable(line) }
+        }
+    }
+}

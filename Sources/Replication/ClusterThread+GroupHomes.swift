@@ -1,0 +1,108 @@
+import Cluster
+import Engine
+import Keyspace
+
+/// The cluster thread's part in moving the homes of groups. See `GroupHomes`.
+extension ClusterThread {
+    /// Call before anything that depends on the map's number.
+    private func adoptMapForHomes() {
+        guard let replica, let map = replica.map, map.number != groupHomes.number else { return }
+        let hadTables = homesTables
+        homesTables = map.exceptions
+        groupHomes.adopt(map, marks: replica.marks, stamp: presentStamp, at: nowMs)
+        lendHomes(of: .all)
+        guard hadTables != homesTables else { return }
+        // Writes of a table that is spread now may have been admitted by the common home.
+        drainingCount += 1
+        setBarrier(.closed([])) { $0.setBarrier(.drained) { $0.drainingCount -= 1 } }
+    }
+
+    private var presentStamp: Stamp { Stamp(milliseconds: stampMs, counter: 0, origin: 0) }
+
+    /// `cluster` is the outlook of the common home.
+    func tendGroupHomes(_ cluster: WriteLease.Outlook, _ replica: Replica) {
+        adoptMapForHomes()
+        guard groupHomes.number > 0 else { return }
+        if !replica.isRelaying { groupHomes.taken.relayed() }
+        var cluster = cluster
+        if drainingCount > 0 { cluster.hasUnchainedWrites = true }
+        let blocks = (groupHomes.slow, groupHomes.refused)
+        let outputs = groupHomes.tick(at: nowMs, cluster, horizon: replica.horizon) {
+            replica.marks(of: $0)
+        }
+        lendHomes(of: outputs.ticked)
+        if !outputs.overtaken.isEmpty { exchange.sendAll(.overtaken(outputs.overtaken)) }
+        for origin in outputs.fetch { send(.askRelay, to: origin) }
+        for origin in outputs.passedOver { warnOfPassing(origin) }
+        for (origin, notes) in outputs.notes {
+            send(.groups(map: groupHomes.number, notes), to: origin)
+        }
+        if !outputs.leave.isEmpty {
+            setBarrier(.closed(outputs.leave)) {
+                $0.setBarrier(.drained) { $0.groupHomes.left(outputs.leave) }
+            }
+        }
+        if !outputs.arrive.isEmpty {
+            let stamp = floor(afterMs: outputs.afterMs)
+            setBarrier(.merged) { $0.openHomes(of: outputs.arrive, after: stamp) }
+        }
+        if blocks != (groupHomes.slow, groupHomes.refused) {
+            exchange.sendAll(.groupBlocks(slow: groupHomes.slow, refused: groupHomes.refused))
+        }
+    }
+
+    private func openHomes(of groups: GroupSet, after stamp: Stamp) {
+        let here = groupHomes.arrived(groups)
+        guard !here.isEmpty else { return }
+        arrivalCount += UInt64(here.count)
+        replica?.observe(stamp)
+        lendHomes(of: here)
+        exchange.sendAll(.groupHomes(here, after: stamp))
+    }
+
+    /// Sets the time until which the shards may act as the homes of these groups.
+    func lendHomes(of groups: GroupSet) {
+        for group in groups where groupHomes.number > 0 {
+            exchange.lendHome(of: group, untilMs: groupHomes.leaseEndMs(of: group).map(lentUntilMs) ?? 0)
+        }
+    }
+
+    func receive(_ notes: [GroupNote], under map: UInt64, from sender: Origin) {
+        guard let replica else { return }
+        if replica.isNew {
+            let answers = GroupHomes.answersOfNewNode(to: notes)
+            if !answers.isEmpty { send(.groups(map: map, answers), to: sender) }
+            return
+        }
+        adoptMapForHomes()
+        let checked = groupHomes.receive(
+            notes.filter { !comesFromFuture($0.note) }, under: map, from: sender, at: nowMs
+        ) { replica.marks(of: $0)[sender] }
+        guard !checked.isEmpty else { return }
+        setBarrier(.merged) { $0.groupHomes.confirm(checked, for: sender, at: $0.nowMs) }
+    }
+
+    // MARK: What a grant names
+
+    /// Notes which homes the changes belong to that `body` takes from a member's chain.
+    func taking(from origin: Origin, _ body: () -> Void) {
+        journal.newestMerged.removeAll(keepingCapacity: true)
+        body()
+        guard !journal.newestMerged.isEmpty, let mark = replica?.marks[origin] else { return }
+        for (group, stamp) in journal.newestMerged {
+            groupHomes.taken.take(mark, of: origin, for: group, stamp: stamp)
+        }
+    }
+
+    /// Call after a copy that has moved the cursors.
+    func tookCopy() {
+        guard let replica, replica.map != nil else { return }
+        groupHomes.taken.assume(replica.marks, at: presentStamp)
+    }
+
+    func relayForHome() {
+        guard replica?.map != nil, groupHomes.taken.beginRelay() else { return }
+        log.info("a silent member's last changes are relayed")
+        replica?.relayAll(&journal)
+    }
+}
