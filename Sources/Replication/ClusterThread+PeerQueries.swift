@@ -136,6 +136,8 @@ extension ClusterThread {
         setBarrier(.sent) { thread in
             // While the replica resends its writes from earlier runs, its chain is incomplete.
             guard let replica = thread.replica, !replica.isRepeating else { return }
+            // Under a map the asker hears of the chain's end only as far as it is published.
+            if replica.map != nil { thread.carryOut(thread.replica!.tick(at: thread.nowMs, &thread.journal)) }
             thread.send(.end(id: id, replica.end), to: asker)
         }
     }

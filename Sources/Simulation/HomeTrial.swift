@@ -1,10 +1,13 @@
 public import Cluster
+import Keyspace
 
 /// Simulates the home of a few nodes that share one queue, with faults chosen by a seed. Messages
 /// are lost, delayed and duplicated. Links are cut, and nodes crash, pause or are sick.
 ///
 /// Two nodes must never be able to write at once. After the faults, each node must get the home,
 /// and each job that a majority confirmed must be in the queue or have been popped.
+///
+/// With `isSpread` the queue is in a group of three holders, and the map changes all the time.
 public struct HomeTrial {
     public struct Counts: Sendable {
         public var writes = 0
@@ -13,6 +16,7 @@ public struct HomeTrial {
         public var faults = 0
         public var fetches = 0
         public var passedOver = 0
+        public var maps = 0
         public init() {}
 
         public mutating func add(_ other: Counts) {
@@ -22,6 +26,7 @@ public struct HomeTrial {
             faults += other.faults
             fetches += other.fetches
             passedOver += other.passedOver
+            maps += other.maps
         }
     }
 
@@ -36,12 +41,14 @@ public struct HomeTrial {
     private struct Changes {
         var marks: [Origin: Mark]
         var queue = Version()
+        /// The place of the queue's last change in the chain.
+        var queueAt = Mark(0, 0)
         var clock: Int64 = 0
     }
 
     private enum Message {
         case note([UInt8])
-        case heartbeat(end: Mark, isSick: Bool)
+        case heartbeat(end: Mark, isSick: Bool, map: Int)
         case changes(Changes)
         case fetch
     }
@@ -52,7 +59,7 @@ public struct HomeTrial {
 
     /// What a node loses in a crash.
     private struct Run {
-        var home: WriteLease
+        var home: SimulatedHome
         /// The monotonic time, less the true time.
         var zeroMs: Int64
         var peers: [(heardMs: Int64, end: Mark, isSick: Bool, receipt: Mark)]
@@ -73,6 +80,10 @@ public struct HomeTrial {
         var longPauses = 0
         /// A client comes once in so many turns.
         var idleTurns = 8
+        /// The node's map, as a place in `maps`.
+        var map = 0
+        /// As a gainer, it has its copy.
+        var hasCopy = false
     }
 
     private static let stepMs: Int64 = 25
@@ -92,28 +103,37 @@ public struct HomeTrial {
     private var confirmed: [Int] = []
     private var popped: Set<Int> = []
     private var counts = Counts()
+    private var maps: [Placement] = []
+    private var isMoving = false
+    /// The map has changed while most holders were out of reach. Those may go on until they hear of it.
+    private var isRepaired = false
 
     /// `tell` receives one line per event, to trace a replayed seed.
     public static func run(
-        seed: UInt64, flaw: Flaw? = nil, tell: ((String) -> Void)? = nil
+        seed: UInt64, flaw: Flaw? = nil, isSpread: Bool = false, tell: ((String) -> Void)? = nil
     ) throws(Finding) -> Counts {
-        var trial = HomeTrial(seed: seed, flaw: flaw, tell: tell)
+        var trial = HomeTrial(seed: seed, flaw: flaw, isSpread: isSpread, tell: tell)
         if trial.random.once(in: 12) { try trial.endureOneMember() } else { try trial.storm() }
         try trial.mend()
         return trial.counts
     }
 
-    private init(seed: UInt64, flaw: Flaw?, tell: ((String) -> Void)?) {
+    private init(seed: UInt64, flaw: Flaw?, isSpread: Bool, tell: ((String) -> Void)?) {
         (self.seed, self.flaw, self.tell) = (seed, flaw, tell)
         random = Random(seed: seed)
-        let count = [3, 3, 4, 5][random.below(4)]
+        let count = (isSpread ? [4, 5, 6, 7] : [3, 3, 4, 5])[random.below(4)]
         let skewMsMax = [1, 300, 9000, 9000][random.below(4)]
         let marks = Dictionary(uniqueKeysWithValues: (0..<count).map { (Origin($0), Mark(1, 0)) })
+        if isSpread {
+            let group = Placement.Group(primary: 0, roles: [0: .holds, 1: .holds, 2: .holds])
+            maps = [Placement(number: 1, replicas: 3, groups: [group])]
+        }
         for me in 0..<count {
             let node = Node(
                 run: start(me, of: count), disk: Changes(marks: marks),
                 chain: Changes(marks: [Origin(me): Mark(1, 0)]), skewMs: ms(below: skewMsMax))
             nodes.append(node)
+            adoptMap(me)
         }
     }
 
@@ -122,8 +142,9 @@ public struct HomeTrial {
         let home = WriteLease(
             Origin(me), silenceMs: Self.silenceMs, firstTicket: UInt64(now) << 16,
             at: now + zeroMs, flaw: flaw)
+        let groups = GroupHomes(Origin(me), silenceMs: Self.silenceMs, firstTicket: UInt64(now) << 16, flaw: flaw)
         return Run(
-            home: home, zeroMs: zeroMs,
+            home: SimulatedHome(common: home, groups: maps.isEmpty ? nil : groups), zeroMs: zeroMs,
             peers: Array(repeating: (now, Mark(1, 0), false, Mark(1, 0)), count: count), turnMs: now
         )
     }
@@ -146,6 +167,7 @@ public struct HomeTrial {
             if isAlone || random.once(in: 2) { heal() }
             if isAlone { try settle() }
             self.isLossy = isLossy && !isAlone
+            isMoving = !maps.isEmpty && !random.once(in: 4)
             for me in nodes.indices { nodes[me].idleTurns = [2, 8, 400, 400][random.below(4)] }
             try pass(ms(below: 3000))
             // A plain write to another key moves the clocks without the home.
@@ -167,7 +189,7 @@ public struct HomeTrial {
         say("\(fault) \(victim)")
         counts.faults += 1
         let next = (victim + 1) % nodes.count
-        let group = nodes.count == 5 && random.once(in: 2) ? [victim, next] : [victim]
+        let group = nodes.count >= 5 && random.once(in: 2) ? [victim, next] : [victim]
         switch fault {
         case .crash, .pause, .sick, .neverGrants:
             for me in group where 2 * (nodes.count { $0.fault != nil } + 1) < nodes.count {
@@ -189,7 +211,10 @@ public struct HomeTrial {
         say("healed")
         (cuts, isLossy) = ([], false)
         for me in nodes.indices {
-            if nodes[me].fault == .crash { nodes[me].run = start(me, of: nodes.count) }
+            if nodes[me].fault == .crash {
+                nodes[me].run = start(me, of: nodes.count)
+                adoptMap(me)
+            }
             nodes[me].fault = nil
         }
     }
@@ -199,7 +224,9 @@ public struct HomeTrial {
         inflict(random.once(in: 3) ? .sick : .neverGrants, on: random.below(nodes.count))
         let allowed = nodes.count { $0.fault != nil }
         try pass(3 * WriteLease.patienceMs + 5000)
-        for (me, node) in nodes.enumerated() where node.fault == nil {
+        // Two members can be most of a group.
+        if allowed > 1, !maps.isEmpty { return }
+        for (me, node) in nodes.enumerated() where node.fault == nil && hasAll(me) {
             guard node.longPauses > allowed || now - node.wroteMs > 5000 else { continue }
             throw Finding(seed: seed, what: "home: one member holds up node \(me) again and again")
         }
@@ -208,13 +235,15 @@ public struct HomeTrial {
     /// Runs until each node has written again.
     private mutating func settle() throws(Finding) {
         for me in nodes.indices { nodes[me].idleTurns = 8 }
+        isMoving = false
         let sinceMs = now + 2 * Self.silenceMs
-        while let late = nodes.firstIndex(where: { $0.wroteMs < sinceMs }) {
+        while let late = nodes.indices.first(where: { nodes[$0].wroteMs < sinceMs && hasAll($0, under: maps.count - 1) }) {
             guard now < sinceMs + 2 * WriteLease.patienceMs else {
                 throw Finding(seed: seed, what: "home: node \(late) never gets the home")
             }
             try pass(Self.stepMs)
         }
+        isRepaired = false
     }
 
     private mutating func mend() throws(Finding) {
@@ -233,6 +262,7 @@ public struct HomeTrial {
     private mutating func pass(_ durationMs: Int64) throws(Finding) {
         for _ in 0..<durationMs / Self.stepMs {
             now += Self.stepMs
+            if isMoving, random.once(in: 8) { plan(on: random.below(nodes.count)) }
             for me in nodes.indices where nodes[me].fault != .crash && nodes[me].fault != .pause {
                 try turn(me)
             }
@@ -240,8 +270,7 @@ public struct HomeTrial {
     }
 
     private func mayWrite(_ me: Int) -> Bool {
-        nodes[me].fault != .crash && nodes[me].run.home.isHere
-            && now + nodes[me].run.zeroMs < nodes[me].run.home.leaseEndMs
+        nodes[me].fault != .crash && nodes[me].run.home.mayWrite(at: now + nodes[me].run.zeroMs)
     }
 
     private mutating func send(_ message: Message, from me: Int, to other: Int) {
@@ -274,16 +303,18 @@ public struct HomeTrial {
                 nodes[me].run.home.left()
             }
         }
-        if random.once(in: nodes[me].idleTurns) {
+        if !hasAll(me) {
+            nodes[me].run.wantedSinceMs = nil
+        } else if random.once(in: nodes[me].idleTurns) {
             nodes[me].run.wantedSinceMs = nodes[me].run.wantedSinceMs ?? now
         }
         if mayWrite(me) {
-            if let other = nodes.indices.first(where: { $0 != me && mayWrite($0) }) {
+            if let other = nodes.indices.first(where: { $0 != me && mayWrite($0) }), !isRepaired {
                 throw Finding(seed: seed, what: "home: nodes \(me) and \(other) may both write")
             }
             if nodes[me].run.wantedSinceMs != nil { write(me) }
         }
-        if nodes[me].run.wantedSinceMs != nil { nodes[me].run.home.want(anew: false, at: localMs) }
+        if nodes[me].run.wantedSinceMs != nil { nodes[me].run.home.want(at: localMs) }
         // No write comes between a merge and the tick that sees its stamps.
         let due = nodes[me].inbox.filter { $0.dueMs <= now }
         nodes[me].inbox.removeAll { [now] in $0.dueMs <= now }
@@ -293,30 +324,35 @@ public struct HomeTrial {
         tendWaits(me)
         guard (now / Self.stepMs + Int64(me)) % 10 == 0 else { return }
         for other in nodes.indices {
-            send(.heartbeat(end: end(of: me), isSick: isSick), from: me, to: other)
+            send(.heartbeat(end: end(of: me), isSick: isSick, map: nodes[me].map), from: me, to: other)
             send(.changes(nodes[me].chain), from: me, to: other)
         }
     }
 
     private mutating func receive(_ message: Message, from other: Int, by me: Int, at ms: Int64) {
         switch message {
-        case .heartbeat(let end, let isSick):
+        case .heartbeat(let end, let isSick, let map):
+            while nodes[me].map < map {
+                nodes[me].map += 1
+                adoptMap(me)
+            }
+            if !maps.isEmpty, map == nodes[me].map { copyGroup(from: other, to: me) }
             let receipt = nodes[me].run.peers[other].receipt
             nodes[me].run.peers[other] = (now, end, isSick, receipt)
-        case .changes(let changes): merge(changes, into: me)
-        case .fetch: send(.changes(nodes[me].disk), from: me, to: other)
+        case .changes(let changes): take(changes, of: other, by: me)
+        case .fetch where maps.isEmpty: send(.changes(nodes[me].disk), from: me, to: other)
+        case .fetch:
+            guard nodes[me].run.home.groups?.taken.beginRelay() == true else { return }
+            extendChain(of: me, with: nodes[me].disk.queue, clock: nodes[me].disk.clock)
+            nodes[me].run.home.groups?.taken.relayed()
         case .note(let bytes):
             guard let (sender, note) = PeerMessage.unpack(bytes) else { return }
-            if let answer = nodes[me].run.home.receive(note, from: sender, at: ms) {
+            let mark = nodes[me].disk.marks[sender]
+            for answer in nodes[me].run.home.receive(note, from: sender, mark: mark, at: ms) {
                 send(answer, from: me, to: other)
             }
             if case .receipt(let mark, _) = note, mark > nodes[me].run.peers[other].receipt {
                 nodes[me].run.peers[other].receipt = mark
-            }
-            if case .check(let wanted) = note, let mark = nodes[me].disk.marks[sender],
-                mark >= wanted
-            {
-                send(nodes[me].run.home.receipt(mark, for: sender, at: ms), from: me, to: other)
             }
         }
     }
@@ -350,9 +386,9 @@ public struct HomeTrial {
 
     private mutating func tendWaits(_ me: Int) {
         while let (job, mark) = nodes[me].run.waits.first {
-            guard 2 * (nodes[me].run.peers.count { $0.receipt >= mark } + 1) > nodes.count else {
+            guard isConfirmed(mark, on: me) else {
                 guard now / Self.stepMs % 4 == 0 else { return }
-                for other in nodes.indices { send(.check(mark), from: me, to: other) }
+                for other in nodes.indices { send(nodes[me].run.home.check(mark), from: me, to: other) }
                 return
             }
             say("node \(me) confirms job \(job)")
@@ -360,6 +396,88 @@ public struct HomeTrial {
             confirmed.append(job)
             counts.confirmed += 1
         }
+    }
+
+    private func isConfirmed(_ mark: Mark, on me: Int) -> Bool {
+        guard let (all, missing) = nodes[me].run.home.groups?.holders(of: 0, upTo: mark) else {
+            return 2 * (nodes[me].run.peers.count { $0.receipt >= mark } + 1) > nodes.count
+        }
+        return 2 * (all.count - missing.count + 1) > all.count + 1
+    }
+
+    // MARK: The map
+
+    private func hasAll(_ me: Int, under map: Int? = nil) -> Bool {
+        maps.isEmpty || maps[map ?? nodes[me].map].hasAll(of: 0, Origin(me))
+    }
+
+    private func role(of me: Int) -> Placement.Role? { maps[nodes[me].map].groups[0].roles[Origin(me)] }
+
+    private mutating func adoptMap(_ me: Int) {
+        guard !maps.isEmpty else { return }
+        if role(of: me) == nil { nodes[me].hasCopy = false }
+        let node = nodes[me]
+        nodes[me].run.home.groups?.adopt(
+            maps[node.map], marks: node.disk.marks, stamp: Stamp(rawValue: 1), at: now + node.run.zeroMs)
+    }
+
+    private func hears(_ me: Int, _ other: Int) -> Bool {
+        other == me || now - nodes[me].run.peers[other].heardMs <= Self.silenceMs
+    }
+
+    /// Makes the next map as `Planner` does: one member at a time, once the living ones have the last.
+    private mutating func plan(on me: Int) {
+        guard var map = maps.last, nodes[me].fault == nil, nodes[me].map == maps.count - 1 else { return }
+        let reached = nodes.indices.filter {
+            nodes[$0].fault != .crash && nodes[$0].fault != .pause && !cuts.contains([me, $0]) && !cuts.contains([$0, me])
+        }
+        var roles = map.groups[0].roles
+        let members = roles.keys.sorted().map(Int.init)
+        guard 2 * reached.count > nodes.count,
+            members.allSatisfy({ !hears(me, $0) || nodes[$0].map == nodes[me].map })
+        else { return }
+        let holders = members.filter { roles[Origin($0)] == .holds }
+        if let leaver = members.first(where: { roles[Origin($0)] == .leaves }) {
+            roles[Origin(leaver)] = nil
+        } else if let gainer = members.first(where: { roles[Origin($0)] == .gains }) {
+            guard nodes[gainer].hasCopy || !hears(me, gainer) else { return }
+            roles[Origin(gainer)] = hears(me, gainer) ? .holds : nil
+        } else if holders.count > map.replicas {
+            let silent = holders.first { !hears(me, $0) }
+            roles[Origin(silent ?? holders[random.below(holders.count)])] = .leaves
+        } else {
+            let gainer = random.below(nodes.count)
+            guard roles[Origin(gainer)] == nil, hears(me, gainer) else { return }
+            roles[Origin(gainer)] = .gains
+        }
+        if 2 * holders.count(where: reached.contains) <= holders.count { (isRepaired, mayLoseJobs) = (true, true) }
+        (map.number, map.groups[0].roles) = (map.number + 1, roles)
+        say("map \(map.number): \(roles.sorted { $0.key < $1.key }.map { "\($0) \($1)" })")
+        maps.append(map)
+        counts.maps += 1
+        nodes[me].map += 1
+        adoptMap(me)
+    }
+
+    /// A gainer's cursors have passed changes of the group, so it takes those of its source.
+    private mutating func copyGroup(from other: Int, to me: Int) {
+        guard role(of: me) == .gains, !nodes[me].hasCopy, hasAll(other), nodes[other].map == nodes[me].map else { return }
+        nodes[me].hasCopy = true
+        nodes[me].disk.marks = nodes[other].disk.marks
+        merge(nodes[other].disk, into: me)
+        merge(nodes[me].chain, into: me)
+    }
+
+    private mutating func take(_ changes: Changes, of other: Int, by me: Int) {
+        guard !maps.isEmpty else { return merge(changes, into: me) }
+        var changes = changes
+        let origin = Origin(other)
+        if role(of: me) == nil {
+            changes.queue = Version()
+        } else if let mark = changes.marks[origin], nodes[me].disk.marks[origin] ?? mark < changes.queueAt {
+            nodes[me].run.home.groups?.taken.take(mark, of: origin, for: 0, stamp: Stamp(rawValue: 1))
+        }
+        merge(changes, into: me)
     }
 
     // MARK: The queue
@@ -381,9 +499,13 @@ public struct HomeTrial {
 
     private mutating func append(_ jobs: [Int]?, toChainOf me: Int) {
         let stamp = max(nodes[me].disk.clock + 1, (now + nodes[me].skewMs) * Self.stampsPerMs)
-        nodes[me].chain.clock = stamp
+        extendChain(of: me, with: jobs.map { Version(stamp: stamp, origin: me, jobs: $0) }, clock: stamp)
+    }
+
+    private mutating func extendChain(of me: Int, with queue: Version?, clock: Int64) {
+        nodes[me].chain.clock = clock
         nodes[me].chain.marks[Origin(me)]?.position += 1
-        if let jobs { nodes[me].chain.queue = Version(stamp: stamp, origin: me, jobs: jobs) }
+        if let queue { (nodes[me].chain.queue, nodes[me].chain.queueAt) = (queue, end(of: me)) }
         merge(nodes[me].chain, into: me)
         for other in nodes.indices { send(.changes(nodes[me].chain), from: me, to: other) }
     }

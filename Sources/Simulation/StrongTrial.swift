@@ -8,12 +8,16 @@ import Keyspace
 /// Operations append tokens to lists, with and without a condition, or read them, and each answer
 /// holds the list it saw. So a history is linearizable if every answer is a prefix of the final
 /// list, and no operation saw less than one that had ended before it began.
+///
+/// With `isSpread` each list is in a group of its own, and the log also carries the map. A node drops
+/// the entries of groups in which it has no role. `SpreadTrial` covers trimming under a map.
 public struct StrongTrial {
     public struct Counts: Sendable {
         public var answered = 0
         public var unknown = 0
         public var crashes = 0
         public var copies = 0
+        public var gains = 0
         public init() {}
 
         public mutating func add(_ other: Counts) {
@@ -21,6 +25,7 @@ public struct StrongTrial {
             unknown += other.unknown
             crashes += other.crashes
             copies += other.copies
+            gains += other.gains
         }
     }
 
@@ -29,10 +34,12 @@ public struct StrongTrial {
         case append(Int, UInt8)
         /// Appends only if the list has `count` elements.
         case appendIf(Int, UInt8, count: Int)
+        /// The node that decides it gives itself its next role in a list's group.
+        case move(Int)
 
         var key: Int {
             switch self {
-            case .read(let key), .append(let key, _), .appendIf(let key, _, _): key
+            case .move(let key), .read(let key), .append(let key, _), .appendIf(let key, _, _): key
             }
         }
     }
@@ -42,12 +49,21 @@ public struct StrongTrial {
         var hasWritten: Bool
     }
 
-    private typealias Group = StrongGroup<Operation, Answer>
+    /// A request, and whether its node held the group when it came. An answer of nil says "not here".
+    private typealias Request = (operation: Operation, wasHeld: Bool)
+    private typealias Group = StrongGroup<Request, Answer?>
+
+    /// Under a map these lists follow the three of the clients. The first has the roles, by group and
+    /// node. The second is the node's own, and marks the groups that it has copied.
+    private static let mapKey = 3
+    private static let copiedKey = 4
+    private static let noRole = UInt8.max
 
     private struct Disk: GroupRecords {
         /// The lists after each message that was applied since the last crash or copy.
         var states: [(sequence: UInt64, lists: [[UInt8]])] = [(0, [[], [], []])]
         var synced = 0
+        var index = 0
 
         var sequence: UInt64 { states[states.count - 1].sequence }
         var safeSequence: UInt64 { states[synced].sequence }
@@ -55,7 +71,11 @@ public struct StrongTrial {
 
         mutating func apply(_ proposal: Proposal, sequence: UInt64) {
             var lists = lists
-            for entry in proposal.entries { lists[Int(entry.key[0])] = entry.value }
+            for entry in proposal.entries {
+                let key = Int(entry.key[0])
+                if key == mapKey || role(key, index, lists) != nil { lists[key] = entry.value }
+            }
+            for key in 0..<mapKey where role(key, index, lists) == nil { lists[copiedKey][key] = 0 }
             states.append((sequence, lists))
         }
 
@@ -92,10 +112,12 @@ public struct StrongTrial {
         case wasRead(Int, UInt32, [(sequence: UInt64, previous: UInt64, proposal: Proposal)])
         case ask(Int, UInt32)
         case copy(Int, UInt32, GroupCopy)
+        case gain(Int, UInt32, key: Int, [UInt8], sequence: UInt64)
     }
 
     private let seed: UInt64
     private let flaw: Flaw?
+    private let isSpread: Bool
     private var random: Random
     private var now: Int64 = 1_000_000
     private var moment = 0
@@ -108,20 +130,29 @@ public struct StrongTrial {
     private var counts = Counts()
 
     public static func run(
-        seed: UInt64, flaw: Flaw? = nil
+        seed: UInt64, flaw: Flaw? = nil, isSpread: Bool = false
     ) throws(Finding) -> Counts {
-        var trial = StrongTrial(seed: seed, flaw: flaw)
-        for _ in 0..<50 + trial.random.below(400) { trial.step() }
+        var trial = StrongTrial(seed: seed, flaw: flaw, isSpread: isSpread)
+        for _ in 0..<50 + trial.random.below(isSpread ? 1000 : 400) { trial.step() }
         try trial.mend()
         return trial.counts
     }
 
-    private init(seed: UInt64, flaw: Flaw?) {
+    private init(seed: UInt64, flaw: Flaw?, isSpread: Bool) {
+        self.isSpread = isSpread
         self.seed = seed
         self.flaw = flaw
         random = Random(seed: seed)
         for index in 0..<2 + random.below(3) {
             nodes.append(Node(group: Group(Origin(index + 1), epoch: 1, flaw: flaw)))
+        }
+        guard isSpread else { return }
+        let roles = (0..<Self.mapKey).flatMap { key in
+            nodes.indices.map { ($0 + key) % nodes.count < 2 ? Placement.Role.holds.rawValue : Self.noRole }
+        }
+        for index in nodes.indices {
+            nodes[index].disk.index = index
+            nodes[index].disk.states[0].lists += [roles, [0, 0, 0]]
         }
     }
 
@@ -140,6 +171,7 @@ public struct StrongTrial {
         case 92, 93: start(index)
         case 94: nodes[index].isCut.toggle()
         case 95: for other in nodes.indices where random.below(8) > 0 { crash(other) }
+        case 96... where isSpread: move(index)
         case 96..<99: trim(sparing: random.once(in: 4) ? index : nil)
         default:
             // Replace the disk only if the other nodes have every message that was trimmed from the
@@ -157,6 +189,7 @@ public struct StrongTrial {
 
     private mutating func call(_ index: Int) {
         guard nodes[index].isUp else { return }
+        if isSpread, random.once(in: 3) { return move(index) }
         let key = random.below(3)
         let operation: Operation
         switch random.below(3) {
@@ -168,19 +201,34 @@ public struct StrongTrial {
             token += 1
             operation = .appendIf(key, token, count: nodes[index].disk.lists[key].count)
         }
-        nodes[index].group.submit(operation, ticket: UInt64(calls.count))
+        submit(operation, on: index)
+    }
+
+    private mutating func submit(_ operation: Operation, on index: Int) {
+        let isHeld = Self.hasAll(operation.key, index, nodes[index].disk.lists)
+        nodes[index].group.submit((operation, isHeld), ticket: UInt64(calls.count))
         calls.append(Call(operation: operation, begun: moment))
     }
 
-    private static func decide(_ operations: [Operation], on lists: [[UInt8]]) -> Group.Decision {
-        var lists = lists
+    private func decide(_ requests: [Request], on disk: Disk) -> Group.Decision {
+        var lists = disk.lists
         var changed: Set<Int> = []
-        var answers: [Answer] = []
-        for operation in operations {
+        var answers: [Answer?] = []
+        for (operation, wasHeld) in requests {
             let key = operation.key
+            if case .move = operation {
+                // A proposal has at most one new map.
+                if !changed.contains(Self.mapKey), changeRole(key, on: disk, &lists) { changed.insert(Self.mapKey) }
+                answers.append(nil)
+                continue
+            }
+            guard flaw == .draftsByOldMap ? wasHeld : Self.hasAll(key, disk.index, disk.lists) else {
+                answers.append(nil)
+                continue
+            }
             var hasWritten = false
             switch operation {
-            case .read: break
+            case .read, .move: break
             case .append(_, let token):
                 lists[key].append(token)
                 hasWritten = true
@@ -202,9 +250,10 @@ public struct StrongTrial {
     private mutating func tick(_ index: Int) {
         guard nodes[index].isUp else { return }
         let disk = nodes[index].disk
-        carryOut(
-            nodes[index].group.tick(at: now, disk) { StrongTrial.decide($0, on: disk.lists) },
-            of: index)
+        var group = nodes[index].group
+        let outputs = group.tick(at: now, disk) { decide($0, on: disk) }
+        nodes[index].group = group
+        carryOut(outputs, of: index)
     }
 
     private mutating func crash(_ index: Int) {
@@ -230,6 +279,50 @@ public struct StrongTrial {
         subject.trim(through: Trim.through(synced: synced, last: subject.last))
     }
 
+    // MARK: The map
+
+    private static func role(_ key: Int, _ index: Int, _ lists: [[UInt8]]) -> Placement.Role? {
+        guard lists.count > mapKey else { return .holds }
+        return Placement.Role(rawValue: lists[mapKey][key * lists[mapKey].count / mapKey + index])
+    }
+
+    private static func hasAll(_ key: Int, _ index: Int, _ lists: [[UInt8]]) -> Bool {
+        guard lists.count > mapKey else { return true }
+        let roles = role(key, index, lists).map { [Origin(index): $0] } ?? [:]
+        let map = Placement(number: 1, replicas: 2, groups: [.init(primary: 0, roles: roles)])
+        return map.hasAll(of: 0, Origin(index))
+    }
+
+    private mutating func move(_ index: Int) {
+        guard nodes[index].isUp else { return }
+        let (key, disk) = (random.below(Self.mapKey), nodes[index].disk)
+        submit(.move(key), on: index)
+        // The source must have every entry that the gainer has dropped.
+        guard Self.role(key, index, disk.lists) == .gains,
+            let source = nodes.first(where: {
+                $0.isUp && $0.disk.sequence >= disk.sequence && Self.hasAll(key, $0.disk.index, $0.disk.lists)
+            })
+        else { return }
+        flights.append(.gain(index, nodes[index].epoch, key: key, source.disk.lists[key], sequence: disk.sequence))
+    }
+
+    private func changeRole(_ key: Int, on disk: Disk, _ lists: inout [[UInt8]]) -> Bool {
+        let next: Placement.Role?
+        switch Self.role(key, disk.index, lists) {
+        case nil: next = .gains
+        case .gains:
+            let synced = disk.states[disk.synced...].allSatisfy { $0.lists[Self.copiedKey][key] == 1 }
+            guard synced else { return false }
+            next = .holds
+        case .holds:
+            guard nodes.indices.count(where: { Self.role(key, $0, lists) == .holds }) > 1 else { return false }
+            next = .leaves
+        case .leaves: next = nil
+        }
+        lists[Self.mapKey][key * nodes.count + disk.index] = next?.rawValue ?? Self.noRole
+        return true
+    }
+
     // MARK: The network and the engine
 
     private mutating func carryOut(_ outputs: [Group.Output], of index: Int) {
@@ -241,7 +334,7 @@ public struct StrongTrial {
             case .read(let sequence): flights.append(.read(index, epoch, after: sequence))
             case .askCopy: flights.append(.ask(index, epoch))
             case .answer(let ticket, .answered(let answer)):
-                guard calls[Int(ticket)].answer == nil else { continue }
+                guard calls[Int(ticket)].ended == .max else { continue }
                 counts.answered += 1
                 calls[Int(ticket)].answer = answer
                 calls[Int(ticket)].ended = moment
@@ -302,6 +395,17 @@ public struct StrongTrial {
             guard isThere(index, epoch) else { return }
             counts.copies += 1
             take(index) { $0.take(copy, &$1) }
+        case .gain(let index, let epoch, let key, let list, let sequence):
+            let disk = nodes[index].disk
+            guard isThere(index, epoch),
+                disk.states.allSatisfy({ $0.sequence < sequence || Self.role(key, index, $0.lists) == .gains })
+            else { return }
+            var lists = disk.lists
+            // A longer list has a later stamp.
+            if list.count > lists[key].count { lists[key] = list }
+            lists[Self.copiedKey][key] = 1
+            nodes[index].disk.states.append((disk.sequence, lists))
+            counts.gains += 1
         }
     }
 
@@ -339,15 +443,12 @@ public struct StrongTrial {
             now += 400
             // A read on every node makes it catch up with the last message.
             if moment % 8 == 0 || !calls.contains(where: { $0.begun >= moment - 8 }) {
-                for index in nodes.indices {
-                    nodes[index].group.submit(.read(0), ticket: UInt64(calls.count))
-                    calls.append(Call(operation: .read(0), begun: moment))
-                }
+                for index in nodes.indices { submit(.read(0), on: index) }
             }
             for index in nodes.indices { tick(index) }
             while !flights.isEmpty { deliverOne() }
             let last = calls.suffix(nodes.count)
-            if last.allSatisfy({ $0.answer != nil }),
+            if last.allSatisfy({ $0.ended != .max }),
                 nodes.allSatisfy({ $0.disk.sequence == subject.last })
             {
                 return try compare()
@@ -357,9 +458,11 @@ public struct StrongTrial {
     }
 
     private func compare() throws(Finding) {
-        let lists = nodes[0].disk.lists
-        for node in nodes where node.disk.lists != lists {
-            throw finding("two nodes have different records")
+        var lists: [[UInt8]] = []
+        for key in 0..<Self.mapKey {
+            let copies = nodes.map(\.disk).filter { Self.hasAll(key, $0.index, $0.lists) }.map { $0.lists[key] }
+            guard Set(copies).count == 1 else { throw finding("two nodes have different records") }
+            lists.append(copies[0])
         }
         for key in lists.indices {
             guard Set(lists[key]).count == lists[key].count else {

@@ -43,11 +43,15 @@ for seed in first..<first + seeds {
         if named != nil || seeds == 1 || seed % 20 == 0 {
             home.add(try HomeTrial.run(seed: seed, tell: tell))
         }
+        if named != nil || seeds == 1 || seed % 20 == 10 {
+            home.add(try HomeTrial.run(seed: seed, isSpread: true, tell: tell))
+        }
         guard named == nil else { continue }
         counts.add(try EventualTrial.run(seed: seed, tell: tell))
         strong.add(try StrongTrial.run(seed: seed))
         if seeds == 1 || seed % 20 == 0 { try FeedTrial.run(seed: seed) }
         if seeds == 1 || seed % 10 == 0 { passed.add(try PassTrial.run(seed: seed)) }
+        strong.add(try StrongTrial.run(seed: seed, isSpread: true))
     } catch {
         print("\(error)\n  replay: cluster-soak 1 \(seed)")
         found += 1
