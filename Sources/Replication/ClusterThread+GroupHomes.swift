@@ -9,7 +9,7 @@ extension ClusterThread {
         guard let replica, let map = replica.map, map.number != groupHomes.number else { return }
         let hadTables = homesTables
         homesTables = map.exceptions
-        groupHomes.adopt(map, marks: replica.marks, stamp: presentStamp, at: nowMs)
+        groupHomes.adopt(map, marks: replica.marks(of: nil), stamp: presentStamp, at: nowMs)
         lendHomes(of: .all)
         guard hadTables != homesTables else { return }
         // Writes of a table that is spread now may have been admitted by the common home.
@@ -97,7 +97,7 @@ extension ClusterThread {
     /// Call after a copy that has moved the cursors.
     func tookCopy() {
         guard let replica, replica.map != nil else { return }
-        groupHomes.taken.assume(replica.marks, at: presentStamp)
+        groupHomes.taken.assume(replica.marks(of: nil), at: presentStamp)
     }
 
     func relayForHome() {

@@ -99,7 +99,7 @@ extension ClusterThread {
     // MARK: Notes
 
     func send(_ note: PeerMessage, to origin: Origin) {
-        if note.namesOwnMark, let replica { carryOut(replica.catchUp(origin)) }
+        if note.namesOwnMark { carryOut(replica?.catchUp(origin) ?? []) }
         link?.publish("h.\(origin)", note.packed(from: journal.next.origin))
     }
 
@@ -127,7 +127,7 @@ extension ClusterThread {
             health.clockCheckedMs = min(health.clockCheckedMs, nowMs + 1)
             self.note(reported, of: sender)
         case .check(let wanted):
-            guard let mark = replica?.marks[sender], mark >= wanted else { return }
+            guard let mark = replica?.marks(of: nil)[sender], mark >= wanted else { return }
             setBarrier(.merged) {
                 $0.send($0.home.receipt(mark, for: sender, at: $0.nowMs), to: sender)
             }
@@ -202,7 +202,7 @@ extension ClusterThread {
     private func outlook(_ replica: Replica, isSick: Bool) -> WriteLease.Outlook {
         let healthy = healthy
         var outlook = WriteLease.Outlook(
-            living: healthy, marks: replica.marks, isCaughtUp: replica.isCaughtUp(with: healthy))
+            living: healthy, marks: replica.marks(of: nil), isCaughtUp: replica.isCaughtUp(with: healthy))
         outlook.hasUnchainedWrites = hasUnchainedWrites
         outlook.isSick = isSick
         outlook.stampMs = stampMs

@@ -126,7 +126,7 @@ extension ClusterThread {
         guard let map = replica?.map else { return others }
         var groups: GroupSet = []
         for entry in entries {
-            guard let group = journal.group(of: entry, under: map) else { return others }
+            guard let group = map.group(of: entry) else { return others }
             groups.insert(group: group)
         }
         return others.filter { origin in groups.contains { map.groups[$0].roles[origin] != nil } }
@@ -136,8 +136,6 @@ extension ClusterThread {
         setBarrier(.sent) { thread in
             // While the replica resends its writes from earlier runs, its chain is incomplete.
             guard let replica = thread.replica, !replica.isRepeating else { return }
-            // Under a map the asker hears of the chain's end only as far as it is published.
-            if replica.map != nil { thread.carryOut(thread.replica!.tick(at: thread.nowMs, &thread.journal)) }
             thread.send(.end(id: id, replica.end), to: asker)
         }
     }
