@@ -68,7 +68,8 @@ public struct GroupHomes: Sendable {
     public var number: UInt64 { map?.number ?? 0 }
 
     /// `stamp` is the present time, and `marks` this node's place in each chain.
-    public mutating func adopt(_ new: Placement, marks: [Origin: Mark], stamp: Stamp, at now: Int64) {
+    public mutating func adopt(_ new: Placement, marks: [Origin: Mark], stamp: Stamp, at now: Int64)
+    {
         if leases.isEmpty {
             let lease = WriteLease(
                 me, silenceMs: silenceMs, firstTicket: firstTicket, at: now, flaw: flaw)
@@ -127,7 +128,8 @@ public struct GroupHomes: Sendable {
     /// `mark` gives this node's place in the sender's chain, for a group. Returns the marks with
     /// which the host calls `confirm`, once it has applied the changes that it has received.
     public mutating func receive(
-        _ notes: [GroupNote], under number: UInt64, from origin: Origin, at now: Int64, mark: (Int) -> Mark?
+        _ notes: [GroupNote], under number: UInt64, from origin: Origin, at now: Int64,
+        mark: (Int) -> Mark?
     ) -> [Int: Mark] {
         if number > self.number { behind = (number, behind?.sinceMs ?? now) }
         guard let map, number == map.number || flaw == .homeByOldMap else { return [:] }
@@ -139,7 +141,9 @@ public struct GroupHomes: Sendable {
             }
             switch one.note {
             case .check(let wanted):
-                guard map.hasAll(of: group, me), let mark = mark(group), mark >= wanted else { continue }
+                guard map.hasAll(of: group, me), let mark = mark(group), mark >= wanted else {
+                    continue
+                }
                 checked[group] = mark
             case .receipt(let mark, _):
                 receipts[group][origin] = max(mark, receipts[group][origin] ?? mark)
@@ -217,7 +221,8 @@ public struct GroupHomes: Sendable {
     }
 
     private func outlook(
-        of group: Int, in map: Placement, _ cluster: WriteLease.Outlook, _ marks: [Origin: Mark], horizon: Stamp
+        of group: Int, in map: Placement, _ cluster: WriteLease.Outlook, _ marks: [Origin: Mark],
+        horizon: Stamp
     ) -> WriteLease.Outlook {
         var outlook = cluster
         outlook.marks = marks

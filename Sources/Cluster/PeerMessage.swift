@@ -214,7 +214,10 @@ public enum PeerMessage: Equatable, Sendable {
         case 13:
             guard let membership = Membership(packed: from.takeBytes()) else { return nil }
             note = .regroup(membership, after: from.takeStamp())
-        case 14: note = .askVersions(id: from.take(UInt64.self), from.takeEntries(), map: from.left > 0 ? from.take(UInt64.self) : 0)
+        case 14:
+            note = .askVersions(
+                id: from.take(UInt64.self), from.takeEntries(),
+                map: from.left > 0 ? from.take(UInt64.self) : 0)
         case 15: note = .hasVersions(id: from.take(UInt64.self))
         case 16: note = .renew(from.takeAsk())
         case 17: note = .renewed(ticket: from.take(UInt64.self), askedMs: from.take(Int64.self))

@@ -286,7 +286,7 @@ public struct Replica: Sendable {
     // MARK: Relays
 
     /// Schedules a relay, which resends every record that some member may lack.
-    mutating func oweRelay(_ records: inout some Records) {
+    public mutating func oweRelay(_ records: inout some Records) {
         records.keepRelay(true)
         relay = relay == .running || relay == .again ? .again : .wanted
     }

@@ -304,7 +304,8 @@ public struct WriteLease: Sendable {
             grants[origin] = nil
             promises.give(theirs, to: origin, at: atMs)
             let grant = Grant(
-                ticket: theirs.ticket, marks: outlook.named ?? outlook.marks, askedMs: theirs.sentMs,
+                ticket: theirs.ticket, marks: outlook.named ?? outlook.marks,
+                askedMs: theirs.sentMs,
                 afterMs: promises.lastStampMs(of: theirs.without),
                 bypass: promises.reportBypass(of: origin, at: now))
             outputs.append(.send(.grant(grant), to: origin))

@@ -132,7 +132,8 @@ public import Synchronization
     /// The end of the lease under which the shards may run read-modify-write commands (see `WriteLease`),
     /// by the monotonic clock.
     public let homeUntilMs = Atomic<UInt64>(0)
-    private let groupHomesUntilMs = UnsafeMutablePointer<Atomic<UInt64>>.allocate(capacity: Slot.groups)
+    private let groupHomesUntilMs = UnsafeMutablePointer<Atomic<UInt64>>.allocate(
+        capacity: Slot.groups)
     /// `ClusterClock.offsetMs`.
     public let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
     /// This node's writes that lost to those of a member which was out of reach.
@@ -161,7 +162,9 @@ public import Synchronization
 
     public init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
         unsafe newestStamp.initialize(to: Atomic(0))
-        for group in 0..<Slot.groups { unsafe (groupHomesUntilMs + group).initialize(to: Atomic(0)) }
+        for group in 0..<Slot.groups {
+            unsafe (groupHomesUntilMs + group).initialize(to: Atomic(0))
+        }
         self.shardWakers = shardWakers
         startsNew = cluster?.isNew ?? false
         startsAs = cluster?.origin ?? 0

@@ -266,6 +266,7 @@ extension ClusterThread {
         if isLast {
             self.copying = nil
             replica!.finishCopy(&journal)
+            if !copying.isGain { tookCopy() }
             if let agreed = replica!.agreed(copying.agreed) {
                 carryOut(strong: strong.group.take(agreed, &journal))
             }

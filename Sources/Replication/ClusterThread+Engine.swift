@@ -74,7 +74,8 @@ extension ClusterThread {
         noteAlive(batch.origin)
         heard[batch.origin] = (wallMs, batch.complete)
         unread.remove(batch.origin)
-        if !isCrowded, !holdsBack(batch) { replica!.receiveLive(batch, &journal) }
+        guard !isCrowded, !holdsBack(batch) else { return }
+        taking(from: batch.origin) { replica!.receiveLive(batch, &journal) }
     }
 
     private func appended(_ what: Asked?, _ result: Appended) {
@@ -111,9 +112,11 @@ extension ClusterThread {
             } else if origin != journal.next.origin,
                 let end = batches.firstIndex(where: { isFarAhead($0.batch) })
             {
-                return replica!.read(Array(batches[..<end]), of: origin, at: nowMs, &journal)
+                return taking(from: origin) {
+                    replica!.read(Array(batches[..<end]), of: origin, at: nowMs, &journal)
+                }
             }
-            replica!.read(batches, of: origin, at: nowMs, &journal)
+            taking(from: origin) { replica!.read(batches, of: origin, at: nowMs, &journal) }
             if !isWhole, let last = messages.last { readChain(of: origin, after: last.sequence) }
         case .members: haveRead(messages.last, isWhole: isWhole)
         case .proposals: haveRead(proposals: messages, isWhole: isWhole)

@@ -63,7 +63,8 @@ extension ClusterThread {
     /// Sets the time until which the shards may act as the homes of these groups.
     func lendHomes(of groups: GroupSet) {
         for group in groups where groupHomes.number > 0 {
-            exchange.lendHome(of: group, untilMs: groupHomes.leaseEndMs(of: group).map(lentUntilMs) ?? 0)
+            exchange.lendHome(
+                of: group, untilMs: groupHomes.leaseEndMs(of: group).map(lentUntilMs) ?? 0)
         }
     }
 
@@ -103,6 +104,6 @@ extension ClusterThread {
     func relayForHome() {
         guard replica?.map != nil, groupHomes.taken.beginRelay() else { return }
         log.info("a silent member's last changes are relayed")
-        replica?.relayAll(&journal)
+        replica?.oweRelay(&journal)
     }
 }

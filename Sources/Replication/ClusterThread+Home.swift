@@ -94,7 +94,9 @@ extension ClusterThread {
         exchange.homeUntilMs.store(lentUntilMs(home.leaseEndMs), ordering: .releasing)
     }
 
-    func lentUntilMs(_ leaseEndMs: Int64) -> UInt64 { min(turnMs + leaseMs, UInt64(max(0, leaseEndMs))) }
+    func lentUntilMs(_ leaseEndMs: Int64) -> UInt64 {
+        min(turnMs + leaseMs, UInt64(max(0, leaseEndMs)))
+    }
 
     // MARK: Notes
 
@@ -152,7 +154,9 @@ extension ClusterThread {
             if queries[id]?.connections[sender] == nil { queries[id]?.connections[sender] = rows }
         case .standing(let zone, let report): noteStanding(of: sender, zone: zone, report)
         case .askVersions(let id, let versions, let map):
-            guard !isClosed, !isCrowded, replica?.confirmsSplices(underMap: map) == true else { return }
+            guard !isClosed, !isCrowded, replica?.confirmsSplices(underMap: map) == true else {
+                return
+            }
             setBarrier(.stored(versions)) { $0.send(.hasVersions(id: id), to: sender) }
         case .hasVersions(let id): queries[id]?.counts[sender] = 1
         }
@@ -192,17 +196,21 @@ extension ClusterThread {
         viewDueMs = 0
     }
 
-    private func commonOutlook(_ cluster: WriteLease.Outlook, _ replica: Replica) -> WriteLease.Outlook {
+    private func commonOutlook(_ cluster: WriteLease.Outlook, _ replica: Replica)
+        -> WriteLease.Outlook
+    {
         guard replica.map != nil else { return cluster }
         var outlook = cluster
-        outlook.named = groupHomes.taken.named(for: nil, replica.origin, cluster.marks, horizon: replica.horizon)
+        outlook.named = groupHomes.taken.named(
+            for: nil, replica.origin, cluster.marks, horizon: replica.horizon)
         return outlook
     }
 
     private func outlook(_ replica: Replica, isSick: Bool) -> WriteLease.Outlook {
         let healthy = healthy
         var outlook = WriteLease.Outlook(
-            living: healthy, marks: replica.marks(of: nil), isCaughtUp: replica.isCaughtUp(with: healthy))
+            living: healthy, marks: replica.marks(of: nil),
+            isCaughtUp: replica.isCaughtUp(with: healthy))
         outlook.hasUnchainedWrites = hasUnchainedWrites
         outlook.isSick = isSick
         outlook.stampMs = stampMs
@@ -242,7 +250,10 @@ extension ClusterThread {
     func warnOfPassing(_ origin: Origin) {
         log.warn(
             "member passed over", ("addr", journal.next.membership[origin]?.address ?? ""),
-            ("hint", "it does not hand over its changes: those that WAIT did not confirm may be lost"))
+            (
+                "hint",
+                "it does not hand over its changes: those that WAIT did not confirm may be lost"
+            ))
     }
 
     private func openHome(hasMajority: Bool, after stamp: Stamp) {
@@ -280,8 +291,12 @@ extension ClusterThread {
                     group.map { groupHomes.holders(of: $0, upTo: mark) }
                     ?? (others, others.filter { receipts[$0] ?? Mark(0, 0) < mark })
                 let count = all.count - missing.count
-                if count < fewest?.count ?? .max { fewest = Receipts(count: count, others: all.count) }
-                if wait.count.map({ count >= min($0, all.count) }) ?? living.isDisjoint(with: missing) {
+                if count < fewest?.count ?? .max {
+                    fewest = Receipts(count: count, others: all.count)
+                }
+                if wait.count.map({ count >= min($0, all.count) })
+                    ?? living.isDisjoint(with: missing)
+                {
                     continue
                 }
                 isEnough = false
@@ -297,7 +312,8 @@ extension ClusterThread {
         checkDueMs = nowMs + Self.checkEveryMs
         for (origin, marks) in wanted {
             if let mark = marks[nil] { send(.check(mark), to: origin) }
-            let notes = marks.compactMap { group, mark in group.map { GroupNote($0, .check(mark)) } }
+            let notes = marks.compactMap { group, mark in group.map { GroupNote($0, .check(mark)) }
+            }
             if !notes.isEmpty { send(.groups(map: groupHomes.number, notes), to: origin) }
         }
     }

@@ -91,11 +91,13 @@ extension ClusterThread {
                 let isOver = silent.isEmpty || isLate
                 result = isOver ? query.counts.values.reduce(0, +) : nil
             case .versions(let versions):
-                question = .askVersions(id: id, versions, map: replica?.map?.number ?? 0)
+                let map = replica?.map?.number ?? 0
+                question = .askVersions(id: id, versions, map: map)
                 silent = keepers(of: versions).filter { query.counts[$0] == nil }
                 isLate =
                     nowMs - query.beganMs >= PeerQuery.versionsTimeoutMs
                     || !responsive.isSuperset(of: silent)
+                    || replica?.confirmsSplices(underMap: map) == false
                 result = silent.isEmpty ? 0 : nil
             case .connections(let member, let closing):
                 question = .askConnections(id: id, closing: closing)

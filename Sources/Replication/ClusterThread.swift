@@ -245,7 +245,8 @@ final class ClusterThread {
             file.origin, silenceMs: settings.silenceMaxMs,
             firstTicket: UInt64(max(0, wallMs)) << 10, at: nowMs)
         groupHomes = GroupHomes(
-            file.origin, silenceMs: settings.silenceMaxMs, firstTicket: UInt64(max(0, wallMs)) << 10)
+            file.origin, silenceMs: settings.silenceMaxMs, firstTicket: UInt64(max(0, wallMs)) << 10
+        )
         isClosed = file.isNew
         if file.isNew { awaitsReplicasUntilMs = nowMs + Self.replicasPatienceMs }
         enter()

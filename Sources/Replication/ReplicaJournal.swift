@@ -27,6 +27,8 @@ struct ReplicaJournal: Records {
     var maps: [Placement] = []
     /// A record was merged that this node may not have to keep.
     var hasLeftovers = false
+    /// Under a map, the newest stamp that was merged for each home. See `ClusterThread.taking`.
+    var newestMerged: [Int?: Stamp] = [:]
 
     init(_ file: ClusterFile, shards: Int) {
         next = file
@@ -39,7 +41,10 @@ struct ReplicaJournal: Records {
         merges[shard].append(entry)
         hasMerges = true
         mergedCount += 1
-        if next.holdings != nil, Self.isUnplacedPart(entry) { hasLeftovers = true }
+        guard next.holdings != nil else { return }
+        if Self.isUnplacedPart(entry) { hasLeftovers = true }
+        let group = next.holdings?.map.group(of: entry)
+        newestMerged[group] = max(entry.stamp, newestMerged[group] ?? entry.stamp)
     }
 
     /// Merges a record of the strong log, which every member reads whole, unless it is for others.

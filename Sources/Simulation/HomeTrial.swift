@@ -142,7 +142,8 @@ public struct HomeTrial {
         let home = WriteLease(
             Origin(me), silenceMs: Self.silenceMs, firstTicket: UInt64(now) << 16,
             at: now + zeroMs, flaw: flaw)
-        let groups = GroupHomes(Origin(me), silenceMs: Self.silenceMs, firstTicket: UInt64(now) << 16, flaw: flaw)
+        let groups = GroupHomes(
+            Origin(me), silenceMs: Self.silenceMs, firstTicket: UInt64(now) << 16, flaw: flaw)
         return Run(
             home: SimulatedHome(common: home, groups: maps.isEmpty ? nil : groups), zeroMs: zeroMs,
             peers: Array(repeating: (now, Mark(1, 0), false, Mark(1, 0)), count: count), turnMs: now
@@ -237,7 +238,9 @@ public struct HomeTrial {
         for me in nodes.indices { nodes[me].idleTurns = 8 }
         isMoving = false
         let sinceMs = now + 2 * Self.silenceMs
-        while let late = nodes.indices.first(where: { nodes[$0].wroteMs < sinceMs && hasAll($0, under: maps.count - 1) }) {
+        while let late = nodes.indices.first(where: {
+            nodes[$0].wroteMs < sinceMs && hasAll($0, under: maps.count - 1)
+        }) {
             guard now < sinceMs + 2 * WriteLease.patienceMs else {
                 throw Finding(seed: seed, what: "home: node \(late) never gets the home")
             }
@@ -324,7 +327,9 @@ public struct HomeTrial {
         tendWaits(me)
         guard (now / Self.stepMs + Int64(me)) % 10 == 0 else { return }
         for other in nodes.indices {
-            send(.heartbeat(end: end(of: me), isSick: isSick, map: nodes[me].map), from: me, to: other)
+            send(
+                .heartbeat(end: end(of: me), isSick: isSick, map: nodes[me].map), from: me,
+                to: other)
             send(.changes(nodes[me].chain), from: me, to: other)
         }
     }
@@ -388,7 +393,9 @@ public struct HomeTrial {
         while let (job, mark) = nodes[me].run.waits.first {
             guard isConfirmed(mark, on: me) else {
                 guard now / Self.stepMs % 4 == 0 else { return }
-                for other in nodes.indices { send(nodes[me].run.home.check(mark), from: me, to: other) }
+                for other in nodes.indices {
+                    send(nodes[me].run.home.check(mark), from: me, to: other)
+                }
                 return
             }
             say("node \(me) confirms job \(job)")
@@ -411,14 +418,17 @@ public struct HomeTrial {
         maps.isEmpty || maps[map ?? nodes[me].map].hasAll(of: 0, Origin(me))
     }
 
-    private func role(of me: Int) -> Placement.Role? { maps[nodes[me].map].groups[0].roles[Origin(me)] }
+    private func role(of me: Int) -> Placement.Role? {
+        maps[nodes[me].map].groups[0].roles[Origin(me)]
+    }
 
     private mutating func adoptMap(_ me: Int) {
         guard !maps.isEmpty else { return }
         if role(of: me) == nil { nodes[me].hasCopy = false }
         let node = nodes[me]
         nodes[me].run.home.groups?.adopt(
-            maps[node.map], marks: node.disk.marks, stamp: Stamp(rawValue: 1), at: now + node.run.zeroMs)
+            maps[node.map], marks: node.disk.marks, stamp: Stamp(rawValue: 1),
+            at: now + node.run.zeroMs)
     }
 
     private func hears(_ me: Int, _ other: Int) -> Bool {
@@ -427,9 +437,12 @@ public struct HomeTrial {
 
     /// Makes the next map as `Planner` does: one member at a time, once the living ones have the last.
     private mutating func plan(on me: Int) {
-        guard var map = maps.last, nodes[me].fault == nil, nodes[me].map == maps.count - 1 else { return }
+        guard var map = maps.last, nodes[me].fault == nil, nodes[me].map == maps.count - 1 else {
+            return
+        }
         let reached = nodes.indices.filter {
-            nodes[$0].fault != .crash && nodes[$0].fault != .pause && !cuts.contains([me, $0]) && !cuts.contains([$0, me])
+            nodes[$0].fault != .crash && nodes[$0].fault != .pause && !cuts.contains([me, $0])
+                && !cuts.contains([$0, me])
         }
         var roles = map.groups[0].roles
         let members = roles.keys.sorted().map(Int.init)
@@ -450,7 +463,9 @@ public struct HomeTrial {
             guard roles[Origin(gainer)] == nil, hears(me, gainer) else { return }
             roles[Origin(gainer)] = .gains
         }
-        if 2 * holders.count(where: reached.contains) <= holders.count { (isRepaired, mayLoseJobs) = (true, true) }
+        if 2 * holders.count(where: reached.contains) <= holders.count {
+            (isRepaired, mayLoseJobs) = (true, true)
+        }
         (map.number, map.groups[0].roles) = (map.number + 1, roles)
         say("map \(map.number): \(roles.sorted { $0.key < $1.key }.map { "\($0) \($1)" })")
         maps.append(map)
@@ -461,7 +476,9 @@ public struct HomeTrial {
 
     /// A gainer's cursors have passed changes of the group, so it takes those of its source.
     private mutating func copyGroup(from other: Int, to me: Int) {
-        guard role(of: me) == .gains, !nodes[me].hasCopy, hasAll(other), nodes[other].map == nodes[me].map else { return }
+        guard role(of: me) == .gains, !nodes[me].hasCopy, hasAll(other),
+            nodes[other].map == nodes[me].map
+        else { return }
         nodes[me].hasCopy = true
         nodes[me].disk.marks = nodes[other].disk.marks
         merge(nodes[other].disk, into: me)
@@ -474,8 +491,11 @@ public struct HomeTrial {
         let origin = Origin(other)
         if role(of: me) == nil {
             changes.queue = Version()
-        } else if let mark = changes.marks[origin], nodes[me].disk.marks[origin] ?? mark < changes.queueAt {
-            nodes[me].run.home.groups?.taken.take(mark, of: origin, for: 0, stamp: Stamp(rawValue: 1))
+        } else if let mark = changes.marks[origin],
+            nodes[me].disk.marks[origin] ?? mark < changes.queueAt
+        {
+            nodes[me].run.home.groups?.taken.take(
+                mark, of: origin, for: 0, stamp: Stamp(rawValue: 1))
         }
         merge(changes, into: me)
     }
@@ -499,7 +519,8 @@ public struct HomeTrial {
 
     private mutating func append(_ jobs: [Int]?, toChainOf me: Int) {
         let stamp = max(nodes[me].disk.clock + 1, (now + nodes[me].skewMs) * Self.stampsPerMs)
-        extendChain(of: me, with: jobs.map { Version(stamp: stamp, origin: me, jobs: $0) }, clock: stamp)
+        extendChain(
+            of: me, with: jobs.map { Version(stamp: stamp, origin: me, jobs: $0) }, clock: stamp)
     }
 
     private mutating func extendChain(of me: Int, with queue: Version?, clock: Int64) {

@@ -13,7 +13,9 @@ struct SimulatedHome {
         return groups.number > 0 && now < groups.leaseEndMs(of: 0) ?? .min
     }
 
-    func isOverdue(at now: Int64) -> Bool { groups?.isOverdue(at: now) ?? common.isOverdue(at: now) }
+    func isOverdue(at now: Int64) -> Bool {
+        groups?.isOverdue(at: now) ?? common.isOverdue(at: now)
+    }
 
     mutating func doubt(at now: Int64) { groups?.doubt(at: now) ?? common.doubt(at: now) }
 
@@ -30,7 +32,9 @@ struct SimulatedHome {
     }
 
     /// `mark` is this node's place in the sender's chain. Returns the answers that are due at once.
-    mutating func receive(_ note: PeerMessage, from sender: Origin, mark: Mark?, at now: Int64) -> [PeerMessage] {
+    mutating func receive(_ note: PeerMessage, from sender: Origin, mark: Mark?, at now: Int64)
+        -> [PeerMessage]
+    {
         if case .groups(let map, let notes) = note {
             let checked = groups?.receive(notes, under: map, from: sender, at: now) { _ in mark }
             groups?.confirm(checked ?? [:], for: sender, at: now)
@@ -45,12 +49,15 @@ struct SimulatedHome {
 
     mutating func tick(at now: Int64, _ outlook: WriteLease.Outlook) -> [WriteLease.Output] {
         guard let number = groups?.number,
-            let all = groups?.tick(at: now, outlook, horizon: Stamp(rawValue: 0), marks: { _ in outlook.marks })
+            let all = groups?.tick(
+                at: now, outlook, horizon: Stamp(rawValue: 0), marks: { _ in outlook.marks })
         else { return common.tick(at: now, outlook) }
         var outputs: [WriteLease.Output] = all.overtaken.map { _ in .overtaken }
         outputs += all.fetch.sorted().map { .fetch(from: $0) }
         outputs += all.passedOver.sorted().map { .passedOver($0) }
-        outputs += all.notes.sorted { $0.key < $1.key }.map { .send(.groups(map: number, $1), to: $0) }
+        outputs += all.notes.sorted { $0.key < $1.key }.map {
+            .send(.groups(map: number, $1), to: $0)
+        }
         outputs += all.leave.map { _ in .leave }
         return outputs + all.arrive.map { _ in .arrive(hasMajority: true, afterMs: all.afterMs) }
     }

@@ -148,7 +148,9 @@ public struct StrongTrial {
         }
         guard isSpread else { return }
         let roles = (0..<Self.mapKey).flatMap { key in
-            nodes.indices.map { ($0 + key) % nodes.count < 2 ? Placement.Role.holds.rawValue : Self.noRole }
+            nodes.indices.map {
+                ($0 + key) % nodes.count < 2 ? Placement.Role.holds.rawValue : Self.noRole
+            }
         }
         for index in nodes.indices {
             nodes[index].disk.index = index
@@ -218,11 +220,14 @@ public struct StrongTrial {
             let key = operation.key
             if case .move = operation {
                 // A proposal has at most one new map.
-                if !changed.contains(Self.mapKey), changeRole(key, on: disk, &lists) { changed.insert(Self.mapKey) }
+                if !changed.contains(Self.mapKey), changeRole(key, on: disk, &lists) {
+                    changed.insert(Self.mapKey)
+                }
                 answers.append(nil)
                 continue
             }
-            guard flaw == .draftsByOldMap ? wasHeld : Self.hasAll(key, disk.index, disk.lists) else {
+            guard flaw == .draftsByOldMap ? wasHeld : Self.hasAll(key, disk.index, disk.lists)
+            else {
                 answers.append(nil)
                 continue
             }
@@ -300,10 +305,14 @@ public struct StrongTrial {
         // The source must have every entry that the gainer has dropped.
         guard Self.role(key, index, disk.lists) == .gains,
             let source = nodes.first(where: {
-                $0.isUp && $0.disk.sequence >= disk.sequence && Self.hasAll(key, $0.disk.index, $0.disk.lists)
+                $0.isUp && $0.disk.sequence >= disk.sequence
+                    && Self.hasAll(key, $0.disk.index, $0.disk.lists)
             })
         else { return }
-        flights.append(.gain(index, nodes[index].epoch, key: key, source.disk.lists[key], sequence: disk.sequence))
+        flights.append(
+            .gain(
+                index, nodes[index].epoch, key: key, source.disk.lists[key], sequence: disk.sequence
+            ))
     }
 
     private func changeRole(_ key: Int, on disk: Disk, _ lists: inout [[UInt8]]) -> Bool {
@@ -311,11 +320,15 @@ public struct StrongTrial {
         switch Self.role(key, disk.index, lists) {
         case nil: next = .gains
         case .gains:
-            let synced = disk.states[disk.synced...].allSatisfy { $0.lists[Self.copiedKey][key] == 1 }
+            let synced = disk.states[disk.synced...].allSatisfy {
+                $0.lists[Self.copiedKey][key] == 1
+            }
             guard synced else { return false }
             next = .holds
         case .holds:
-            guard nodes.indices.count(where: { Self.role(key, $0, lists) == .holds }) > 1 else { return false }
+            guard nodes.indices.count(where: { Self.role(key, $0, lists) == .holds }) > 1 else {
+                return false
+            }
             next = .leaves
         case .leaves: next = nil
         }
@@ -398,7 +411,9 @@ public struct StrongTrial {
         case .gain(let index, let epoch, let key, let list, let sequence):
             let disk = nodes[index].disk
             guard isThere(index, epoch),
-                disk.states.allSatisfy({ $0.sequence < sequence || Self.role(key, index, $0.lists) == .gains })
+                disk.states.allSatisfy({
+                    $0.sequence < sequence || Self.role(key, index, $0.lists) == .gains
+                })
             else { return }
             var lists = disk.lists
             // A longer list has a later stamp.
@@ -460,7 +475,9 @@ public struct StrongTrial {
     private func compare() throws(Finding) {
         var lists: [[UInt8]] = []
         for key in 0..<Self.mapKey {
-            let copies = nodes.map(\.disk).filter { Self.hasAll(key, $0.index, $0.lists) }.map { $0.lists[key] }
+            let copies = nodes.map(\.disk).filter { Self.hasAll(key, $0.index, $0.lists) }.map {
+                $0.lists[key]
+            }
             guard Set(copies).count == 1 else { throw finding("two nodes have different records") }
             lists.append(copies[0])
         }

@@ -4,7 +4,8 @@ import Simulation
 import Testing
 
 @Suite("The homes of groups") struct GroupHomesTests {
-    private static let marks = Dictionary(uniqueKeysWithValues: (Origin(1)...5).map { ($0, Mark(1, 0)) })
+    private static let marks = Dictionary(
+        uniqueKeysWithValues: (Origin(1)...5).map { ($0, Mark(1, 0)) })
 
     /// Nodes 1, 2 and 3 hold the only group.
     private static func map(_ number: UInt64) -> Placement {
@@ -20,34 +21,47 @@ import Testing
     }
 
     private static func tick(
-        _ homes: inout GroupHomes, at now: Int64, living: Set<Origin> = [2, 3, 4, 5], marks: [Origin: Mark] = marks
+        _ homes: inout GroupHomes, at now: Int64, living: Set<Origin> = [2, 3, 4, 5],
+        marks: [Origin: Mark] = marks
     ) -> GroupHomes.Outputs {
         var outlook = WriteLease.Outlook(living: living, marks: marks, isCaughtUp: true)
         outlook.needsMajority = true
         return homes.tick(at: now, outlook, horizon: Stamp(rawValue: 10)) { _ in marks }
     }
 
-    private static func receive(_ note: PeerMessage, _ homes: inout GroupHomes, from origin: Origin, map: UInt64 = 7) {
+    private static func receive(
+        _ note: PeerMessage, _ homes: inout GroupHomes, from origin: Origin, map: UInt64 = 7
+    ) {
         _ = homes.receive([GroupNote(0, note)], under: map, from: origin, at: 0) { _ in nil }
     }
 
-    @Test func `one node writes at a time, and what most holders confirmed survives any storm of maps`() throws {
+    @Test
+    func `one node writes at a time, and what most holders confirmed survives any storm of maps`()
+        throws
+    {
         var counts = HomeTrial.Counts()
-        for seed in 0..<EventualTests.seeds / 20 { counts.add(try HomeTrial.run(seed: seed, isSpread: true)) }
+        for seed in 0..<EventualTests.seeds / 20 {
+            counts.add(try HomeTrial.run(seed: seed, isSpread: true))
+        }
         #expect(counts.confirmed > 250 && counts.maps > 20, "\(counts)")
     }
 
     @Test func `strong keys are linearizable while their groups move`() throws {
         var counts = StrongTrial.Counts()
-        for seed in 0..<EventualTests.seeds { counts.add(try StrongTrial.run(seed: seed, isSpread: true)) }
+        for seed in 0..<EventualTests.seeds {
+            counts.add(try StrongTrial.run(seed: seed, isSpread: true))
+        }
         #expect(counts.answered > 1000 && counts.gains > 10, "\(counts)")
     }
 
-    @Test func `the first request under a map goes to all members, and later ones to the group's`() {
+    @Test func `the first request under a map goes to all members, and later ones to the group's`()
+    {
         var homes = Self.node()
         homes.want(0, anew: false, at: 0)
         #expect(Self.tick(&homes, at: 0).notes.keys.sorted() == [2, 3, 4, 5])
-        for origin in Origin(2)...5 { Self.receive(.grant(Grant(ticket: 1, marks: [:])), &homes, from: origin) }
+        for origin in Origin(2)...5 {
+            Self.receive(.grant(Grant(ticket: 1, marks: [:])), &homes, from: origin)
+        }
         #expect(Self.tick(&homes, at: 1).arrive == [0])
         #expect(homes.arrived([0]) == [0])
         homes.want(0, anew: true, at: 2)
@@ -57,7 +71,9 @@ import Testing
     }
 
     @Test(arguments: [Set<Origin>([4, 5]), [2]])
-    func `a write is refused without a majority of the group, or of the cluster`(_ living: Set<Origin>) {
+    func `a write is refused without a majority of the group, or of the cluster`(
+        _ living: Set<Origin>
+    ) {
         var homes = Self.node()
         homes.want(0, anew: false, at: 0)
         _ = Self.tick(&homes, at: 0, living: living)
@@ -86,10 +102,13 @@ import Testing
     }
 
     @Test func `a note about groups that is cut short or nested is no note`() {
-        let note = PeerMessage.groups(map: 7, [GroupNote(127, .check(Mark(2, 3))), GroupNote(0, .ask(Ask(ticket: 1)))])
+        let note = PeerMessage.groups(
+            map: 7, [GroupNote(127, .check(Mark(2, 3))), GroupNote(0, .ask(Ask(ticket: 1)))])
         let bytes = note.packed(from: 9)
         #expect(PeerMessage.unpack(bytes)?.note == note)
         #expect(bytes.indices.allSatisfy { PeerMessage.unpack(Array(bytes[..<$0])) == nil })
-        #expect(PeerMessage.unpack(PeerMessage.groups(map: 7, [GroupNote(0, note)]).packed(from: 9)) == nil)
+        #expect(
+            PeerMessage.unpack(PeerMessage.groups(map: 7, [GroupNote(0, note)]).packed(from: 9))
+                == nil)
     }
 }

@@ -60,7 +60,9 @@ extension Shard {
     }
 
     /// Whether this node has every record of a group, and so may run its writes.
-    func hasAll(of group: Int) -> Bool { store.share.map { $0.map.hasAll(of: group, $0.me) } ?? true }
+    func hasAll(of group: Int) -> Bool {
+        store.share.map { $0.map.hasAll(of: group, $0.me) } ?? true
+    }
 
     // MARK: Claiming
 
@@ -79,7 +81,8 @@ extension Shard {
 
     private mutating func refusal(of group: Int) -> WriteBlock? {
         guard hasAll(of: group) else { return .moved }
-        return peers.leaseWaiters.refusal ?? (peers.groupWaiters.refused.has(group) ? .noMajority : nil)
+        return peers.leaseWaiters.refusal
+            ?? (peers.groupWaiters.refused.has(group) ? .noMajority : nil)
     }
 
     /// Asks for all homes at once. Returns the worst answer, and the home that gave it.

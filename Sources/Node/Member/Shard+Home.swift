@@ -108,7 +108,8 @@ extension Shard {
 
     /// Call after `claimHome` has failed. Calls `step` once this node is the home, or with the
     /// reason why it cannot be.
-    mutating func atHome(_ group: Int? = nil, _ step: @escaping (inout Shard, WriteBlock?) -> Void) {
+    mutating func atHome(_ group: Int? = nil, _ step: @escaping (inout Shard, WriteBlock?) -> Void)
+    {
         if let group { return peers.groupWaiters.steps.append((group, step)) }
         peers.leaseWaiters.steps.append { shard, _ in
             let refusal = shard.peers.leaseWaiters.refusal

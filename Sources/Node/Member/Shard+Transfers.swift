@@ -119,7 +119,9 @@ extension Shard {
                 let table = unsafe self.store.table(record.space, record.table)
             else { return true }
             guard unsafe store.shard(of: record.key, in: table) == number else { return false }
-            if let group = unsafe homeGroup(of: record.key, in: table), store.share?.kept.has(group) == false {
+            if let group = unsafe homeGroup(of: record.key, in: table),
+                store.share?.kept.has(group) == false
+            {
                 return false
             }
             let key = unsafe Key(table, record.key, store.keyspace.hashing)

@@ -79,7 +79,8 @@ extension Shard {
     }
 
     private mutating func homes(
-        of facts: CommandFacts, _ words: RESPWords, sentBy session: UnsafeMutablePointer<RESPSession>
+        of facts: CommandFacts, _ words: RESPWords,
+        sentBy session: UnsafeMutablePointer<RESPSession>
     ) -> NeededHomes {
         guard var queue = unsafe session.pointee.queue else {
             return unsafe homes(of: facts, words, in: session.pointee.context.table)
@@ -125,7 +126,8 @@ extension Shard {
     mutating func hasLongWrite(since timeMs: UInt64) -> Bool {
         unsafe resp.pointee.longCommands.indices.contains {
             let long = unsafe resp.pointee.longCommands[$0]
-            return unsafe long.pointee.head.facts.flags.contains(.write) && long.pointee.sinceMs <= timeMs
+            return unsafe long.pointee.head.facts.flags.contains(.write)
+                && long.pointee.sinceMs <= timeMs
         }
     }
 
@@ -163,7 +165,9 @@ extension Shard {
         return .isAnswered
     }
 
-    private mutating func confirmedCount(_ receipts: Receipts, of wanted: Int, line: UInt32, session id: UInt64)
+    private mutating func confirmedCount(
+        _ receipts: Receipts, of wanted: Int, line: UInt32, session id: UInt64
+    )
         -> Int
     {
         guard let session = unsafe transport.line(line).resp, unsafe session.pointee.id == id

@@ -125,7 +125,9 @@ extension Shard {
     private mutating func mayServe(_ key: WaitingClients.WaitingKey) -> Bool {
         if !store.isInCluster || store.isStrong(key.table) { return true }
         if unsafe resp.pointee.waiting.hasOnlyReaders(key) { return true }
-        if case .here = claimHome(homeGroup(of: RecordName(table: key.table, key: key.name))) { return true }
+        if case .here = claimHome(homeGroup(of: RecordName(table: key.table, key: key.name))) {
+            return true
+        }
         return false
     }
 
