@@ -1,6 +1,6 @@
 import Cluster
-import Engine
 import Keyspace
+import Machine
 
 /// The cluster thread's part in moving the homes of groups. See `GroupHomes`.
 extension ClusterThread {
