@@ -2,9 +2,9 @@ import Machine
 
 /// The other nodes of a cluster. The calls wait for the network.
 public protocol FileSource: Sendable {
-    /// The addresses of the living ones, the node with this origin first.
-    func nodes(preferring origin: UInt8) -> [String]
-    /// Bytes of a version from an offset on; nil: that node does not give them.
+    /// The origins and addresses of the living ones.
+    var nodes: [UInt8: String] { get }
+    /// Bytes of a version from an offset on, none at its end; nil: that node does not give them.
     func piece(of id: VersionID, at offset: Int, from node: String) -> [UInt8]?
 }
 
@@ -34,9 +34,10 @@ extension FileStore {
     /// The other side: up to `pieceBytes` for another node; nil if they are not here. For a worker.
     public func piece(of id: VersionID, at offset: Int) -> [UInt8]? {
         let name = FileDirectory.name(id)
-        guard let size = directory.status(name)?.size, (0..<size).contains(offset) else {
+        guard let size = directory.status(name)?.size, (0...size).contains(offset) else {
             return nil
         }
+        noteReader(of: id)
         var bytes = [UInt8](repeating: 0, count: min(size - offset, Self.pieceBytes))
         let isRead = unsafe bytes.withUnsafeMutableBytes {
             unsafe (try? directory.read(name, at: offset, into: $0)) != nil
@@ -74,17 +75,22 @@ extension FileStore {
 
     func retryFetches(nowMs: UInt64, _ state: inout State) {
         for (id, fetch) in state.fetches where fetch.retryMs ?? .max <= nowMs {
+            state.fetches[id] = nil
+            guard state.ledger.missing.contains(id) else { continue }
             state.fetches[id] = Fetch(failures: fetch.failures)
             fetchers.run { [self] in advance(id) }
         }
     }
 
     private func advance(_ id: VersionID) {
-        let (taken, version, source) = locked {
-            ($0.fetches[id]?.progress.take(), $0.ledger.versions[id], $0.source)
+        let (taken, version, source, isKept) = locked {
+            (
+                $0.fetches[id]?.progress.take(), $0.ledger.versions[id], $0.source,
+                $0.ledger.keeps(id)
+            )
         }
         guard var progress = taken, let source else { return }
-        guard let version, version.records > 0 else { return end(id, .failure(.changed)) }
+        guard let version, version.records > 0, isKept else { return end(id, .failure(.changed)) }
         do throws(FileFailure) {
             if try step(id, version, source, &progress) { return end(id, .success(())) }
         } catch {
@@ -100,16 +106,14 @@ extension FileStore {
         _ progress: inout Fetch.Progress
     ) throws(FileFailure) -> Bool {
         let name = FileDirectory.name(arriving: id)
-        let nodes = progress.nodes ?? source.nodes(preferring: version.origin)
+        let nodes = progress.nodes ?? self.nodes(for: id)
         progress.nodes = nodes
         if progress.offset == 0 {
             guard directory.hasRoom(version.size) else { throw .diskFull }
             try directory.resize(name, to: 0)
         }
         if progress.offset < version.size {
-            guard let node = nodes.first else {
-                throw .unavailable("No living node has the bytes of this file")
-            }
+            guard let node = nodes.first else { throw Self.nowhere }
             guard let piece = source.piece(of: id, at: progress.offset, from: node), !piece.isEmpty
             else {
                 progress.nodes?.removeFirst()

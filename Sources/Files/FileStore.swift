@@ -7,7 +7,7 @@ import Synchronization
 ///
 /// The *keeper* is one thread. It takes the changes of records and the beginnings of transfers in
 /// their order, so an upload sees the room that a deletion before it has freed. *Workers* wait for
-/// the disk, and *fetchers* for other nodes. None of them exists before `start`.
+/// the disk, and *fetchers* and *readers* for other nodes. None of them exists before `start`.
 public final class FileStore: Sendable {
     public typealias Reply<Value> = @Sendable (Result<Value, FileFailure>) -> Void
     /// Syncs the journals of all shards, and reports whether that worked.
@@ -32,7 +32,11 @@ public final class FileStore: Sendable {
         var ending: [Tag: [TaskQueue.Task]] = [:]
         var fetches: [VersionID: Fetch] = [:]
         var source: (any FileSource)?
+        /// Under a map: for each group, the nodes that must have its versions.
+        var holders: [[UInt8]] = []
+        var map: UInt64 = 0
         var isSweeping = false
+        var isShedding = false
         var backups = 0
     }
 
@@ -46,6 +50,7 @@ public final class FileStore: Sendable {
     let keeper = TaskQueue()
     let workers = TaskQueue()
     let fetchers = TaskQueue()
+    let readers = TaskQueue()
     private let state = Guarded(State())
     /// A copy, so that a shard never waits for the ledger's lock.
     private let shown = Guarded(Metrics())
@@ -82,6 +87,7 @@ public final class FileStore: Sendable {
             try keeper.start("file keeper", threads: 1)
             try workers.start("file worker", threads: 4)
             try fetchers.start("file fetcher", threads: 2)
+            try readers.start("file reader", threads: 4)
             _ = try Thread.start(name: "file timer") { [self] in
                 while true {
                     sleep(1)
@@ -120,14 +126,19 @@ public final class FileStore: Sendable {
 
     // MARK: Reading
 
-    /// Holds a file's bytes, once they are on this disk.
+    /// Holds a file's bytes, once they are on this disk, or finds them on another node if this one
+    /// need not have them.
     public func hold(_ entry: FileEntry, then reply: @escaping Reply<HeldVersion>) {
         guard let id = entry.id else { return reply(.failure(.isFolder)) }
         whenOpen { [self] in
             let held = HeldVersion(id, in: self)
-            workers.run { [self] in
+            // The keeper counts the hold before it may hand the version over to its holders.
+            onWorkerAfterKeeper { [self] in
                 let isWhole = directory.status(FileDirectory.name(id))?.size == entry.size
                 if isWhole { return reply(.success(held)) }
+                guard locked({ $0.ledger.keeps(id) }) else {
+                    return readers.run { [self] in reply(find(id, size: entry.size)) }
+                }
                 awaitFetch(id, isUrgent: true) { reply($0.map { held }) }
             }
         }
@@ -182,6 +193,10 @@ public final class FileStore: Sendable {
         }
     }
 
+    private func onWorkerAfterKeeper(_ task: @escaping TaskQueue.Task) {
+        keeper.run { [self] in workers.run(task) }
+    }
+
     func remove(_ partials: [Ledger.Partial]) {
         guard !partials.isEmpty else { return }
         workers.run { [self] in for one in partials { directory.remove(FileDirectory.name(one)) } }
@@ -211,6 +226,7 @@ public final class FileStore: Sendable {
     private func tend(_ sync: JournalSync) {
         let nowMs = Clock.monotonicMs()
         remove(locked { $0.ledger.takePartials(endedAt: nowMs) })
+        shedForeign(nowMs: nowMs)
         let sweeps = locked { state in
             retryFetches(nowMs: nowMs, &state)
             guard state.waiting == nil, !state.isSweeping, state.backups == 0 else { return false }
@@ -238,8 +254,11 @@ public final class HeldVersion: Sendable {
     private let store: FileStore
     private let lingersMs = Atomic<UInt64>(0)
 
-    init(_ id: VersionID?, in store: FileStore) {
-        (self.id, self.store) = (id, store)
+    /// Set if the bytes are on other nodes.
+    private let remote: Guarded<RemoteVersion>?
+
+    init(_ id: VersionID?, in store: FileStore, remote: RemoteVersion? = nil) {
+        (self.id, self.store, self.remote) = (id, store, remote.map { Guarded($0) })
         Self.count(1, id, in: store, afterMs: 0)
     }
 
@@ -257,9 +276,22 @@ public final class HeldVersion: Sendable {
     /// The write of its record has an unknown outcome, so the bytes may be needed later.
     public func linger() { lingersMs.store(FileStore.patienceMs, ordering: .relaxed) }
 
-    /// Fills `room`. For a worker.
+    /// The memory that the version takes while it is read.
+    public var bufferBytes: Int { remote == nil ? 0 : FileStore.pieceBytes }
+
+    /// Runs a task that calls `read`, one at a time.
+    public func onReader(_ task: @escaping @Sendable () -> Void) {
+        (remote == nil ? store.workers : store.readers).run(task)
+    }
+
+    /// Fills `room`.
     public func read(at offset: Int, into room: UnsafeMutableRawBufferPointer) throws(FileFailure) {
         guard let id else { throw .notFound }
+        if let remote {
+            var version = remote.withLock { $0 }
+            defer { remote.withLock { $0 = version } }
+            return unsafe try store.read(id, &version, at: offset, into: room)
+        }
         unsafe try store.directory.read(FileDirectory.name(id), at: offset, into: room)
     }
 }

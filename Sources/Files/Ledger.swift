@@ -29,11 +29,18 @@ struct Ledger {
     var graceMs: UInt64 = 2000
     /// A node that catches up may get the deletion of a rename long before the new record.
     static let graceInClusterMs: UInt64 = 60_000
+    /// How long a version that other nodes must have stays before these are asked, and between two
+    /// rounds of questions.
+    static let foreignMs: UInt64 = 3000
 
+    /// A bit for each group whose versions this node must have.
+    private(set) var groups = UInt128.max
     private var records: [Tag: (id: VersionID, folder: Tag, size: Int)] = [:]
     private(set) var versions: [VersionID: Version] = [:]
     /// Versions on the disk that nobody needs, and from when they may be removed.
     private var unused: [VersionID: UInt64] = [:]
+    /// Versions on the disk that other nodes must have, and from when these may be asked.
+    private var foreign: [VersionID: UInt64] = [:]
     private var usage: [Tag: Int] = [:]
     /// Broken-off uploads, by slot.
     private(set) var partials: [Tag: Partial] = [:]
@@ -66,12 +73,14 @@ struct Ledger {
         if version.isHere { storedBytes -= version.size }
         body(&version)
         if version.isHere { storedBytes += version.size }
-        if version.records > 0, !version.isHere {
+        if version.records > 0, !version.isHere, keeps(id) {
             missing.insert(id)
             missingBytes += version.size
         }
         let isNeeded = version.records + version.holds > 0
         unused[id] = version.isHere && !isNeeded ? nowMs + graceMs : nil
+        let isForeign = version.isHere && version.records > 0 && version.holds == 0 && !keeps(id)
+        foreign[id] = isForeign ? nowMs + Self.foreignMs : nil
         versions[id] = version.isHere || isNeeded ? version : nil
     }
 
@@ -82,6 +91,32 @@ struct Ledger {
         let due = unused.compactMap { $0.value <= timeMs ? $0.key : nil }
         for id in due { change(id, nowMs: timeMs) { $0.isHere = false } }
         return due
+    }
+
+    // MARK: Groups
+
+    func keeps(_ id: VersionID) -> Bool { groups >> UInt128(id.group) & 1 == 1 }
+
+    mutating func keep(groups wanted: UInt128, nowMs: UInt64) {
+        let changed = groups ^ wanted
+        groups = wanted
+        guard changed != 0 else { return }
+        for (id, version) in versions
+        where version.records > 0 && changed >> UInt128(id.group) & 1 == 1 {
+            change(id, nowMs: nowMs) { _ in }
+        }
+    }
+
+    /// Versions that may go once their holders confirm that they have them.
+    func foreign(dueAt nowMs: UInt64) -> [VersionID] {
+        foreign.compactMap { $0.value <= nowMs ? $0.key : nil }
+    }
+
+    /// Forgets a version that its holders have. False: it is needed here again.
+    mutating func giveUp(_ id: VersionID, nowMs: UInt64) -> Bool {
+        guard foreign[id] != nil else { return false }
+        change(id, nowMs: nowMs) { $0.isHere = false }
+        return true
     }
 
     // MARK: Quotas

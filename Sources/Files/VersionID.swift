@@ -25,6 +25,9 @@ public struct VersionID: Hashable, Sendable, CustomStringConvertible {
         self.init(sum.bytes)
     }
 
+    /// Under a map, the holders of this placement group keep the bytes.
+    public var group: Int { Int(bits & 127) }
+
     public var description: String {
         let digits = String(bits, radix: 16)
         return String(repeating: "0", count: 32 - digits.utf8.count) + digits

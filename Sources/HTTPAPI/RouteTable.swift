@@ -14,7 +14,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
     case hooks, hook, allHooks, anyHook, pushKey
     case home, page
     case health, ready, metrics, stats, membership
-    case snapshot, backup, tables, connections, connection
+    case snapshot, backup, restore, tables, connections, connection
     case join
     case file, filePiece
 
@@ -388,6 +388,10 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/admin/backup",
                 get: Operation(summary: "Download a backup", access: .admin))
+        case .restore:
+            Row(
+                path: "/admin/restore",
+                post: Operation(summary: "Take records of a backup", body: .bytes, access: .admin))
         case .snapshot:
             Row(
                 path: "/admin/snapshot",

@@ -45,6 +45,12 @@ public final class Debt: Scheduled {
         return packer.bytes
     }
 
+    /// The key of a stored debt.
+    public static func subject(of encoded: [UInt8]) -> Subject {
+        var read = Unpacker(encoded)
+        return Subject(read.text())
+    }
+
     /// nil also for a debt of an earlier hook with the same name.
     convenience init?(encoded: [UInt8], createdMs: Int64) {
         var read = Unpacker(encoded)
@@ -76,6 +82,15 @@ public struct HookStatus: Equatable, Sendable {
     public init() {}
 
     public func isStopped(_ hook: Hook) -> Bool { stoppedPutMs == hook.putMs }
+
+    /// Adds the status at another node that sends. The hook shows as stopped if it is so anywhere.
+    public mutating func add(_ other: HookStatus) {
+        owed += other.owed
+        if (other.stoppedPutMs, other.lastErrorMs) > (stoppedPutMs, lastErrorMs) {
+            (lastError, lastErrorMs) = (other.lastError, other.lastErrorMs)
+            stoppedPutMs = other.stoppedPutMs
+        }
+    }
 
     func encoded(createdMs: Int64) -> [UInt8] {
         var packer = Packer()

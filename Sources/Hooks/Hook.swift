@@ -1,4 +1,5 @@
 public import Identity
+import Keyspace
 
 /// A subscription that the node keeps for somebody who is not connected.
 public struct Hook: Equatable, Sendable {
@@ -129,6 +130,13 @@ public struct Subject: Hashable, Sendable {
 
     public func covers(_ key: Subject) -> Bool {
         isPrefix ? key.text.starts(with: text.dropLast()) : key.text == text
+    }
+
+    /// The placement group of the key.
+    public var group: Int {
+        unsafe withParts { table, key in
+            unsafe Slot.group(Slot.of(key, offset: Slot.offset(.shared, table: table)))
+        }
     }
 
     /// A short name that fits into the key of another record.

@@ -31,6 +31,18 @@ public struct Marks: Equatable, Sendable {
         stamps = zip(stamps, seen.stamps).map { max($0, min($1, floor.rawValue)) }
     }
 
+    public func joined(with other: Marks) -> Marks {
+        var joined = self
+        joined.stamps = zip(stamps, other.stamps).map(max)
+        return joined
+    }
+
+    public func limited(to other: Marks) -> Marks {
+        var limited = self
+        limited.stamps = zip(stamps, other.stamps).map(min)
+        return limited
+    }
+
     public var encoded: [UInt8] {
         var packer = Packer()
         packer.add(stamps.count { $0 != 0 })

@@ -8,16 +8,49 @@ public import Keyspace
 /// ```
 ///
 /// Each checksum begins with the one before it, so a block that is missing or misplaced is noticed.
+///
+/// A cluster whose nodes each hold a share makes a backup of parts. It has only blocks of the kinds
+/// `part` and `end`, and after each `part` comes the whole backup of one node.
 private enum Layout {
-    enum Kind: UInt32 { case name = 1, contents, end }
+    enum Kind: UInt32 { case name = 1, contents, end, part }
 
     static let magic: StaticString = "ntl-bak\n"
     static let version: UInt32 = 1
+    static let versionWithParts: UInt32 = 2
     static let headerBytes = 24
     static let headBytes = 8
     static let checksumBytes = 4
     /// Writer and reader hold one block at a time, so this bounds their memory.
     static let payloadBytesMax = 256 << 10
+}
+
+/// Makes the header and the blocks of one backup.
+private struct Sealer {
+    /// The last checksum; nil before the header.
+    private(set) var crc: UInt32?
+
+    mutating func header(version: UInt32, totalBytes: Int) -> [UInt8] {
+        var header = ByteMaker()
+        header.put(Layout.magic)
+        header.put(version)
+        header.put(UInt64(totalBytes))
+        return sealed(header.bytes)
+    }
+
+    mutating func block(_ kind: Layout.Kind, _ payload: [UInt8]) -> [UInt8] {
+        var head = ByteMaker()
+        head.put(kind.rawValue)
+        head.put(UInt32(payload.count))
+        return sealed(head.bytes + payload)
+    }
+
+    private mutating func sealed(_ bytes: [UInt8]) -> [UInt8] {
+        let sum = checksum(crc ?? 0, of: bytes, bytes.count)
+        crc = sum
+        var seal = ByteMaker()
+        seal.put(sum)
+        return bytes + seal.bytes
+    }
 }
 
 /// Makes a backup, block by block. It keeps the files open, so a later snapshot may replace them.
@@ -36,8 +69,7 @@ public final class BackupWriter {
     private var fileIndex = 0
     /// How much of the current file is written; nil before its name.
     private var fileOffset: Int?
-    /// The last checksum; nil before the header.
-    private var crc: UInt32?
+    private var sealer = Sealer()
     public private(set) var isAtEnd = false
 
     /// Opens the files that count. No snapshot may end during this call.
@@ -45,7 +77,8 @@ public final class BackupWriter {
     /// If a node runs in the directory, `ends` says up to where its journals are taken. They must
     /// be written up to there.
     public init(
-        _ disk: any Disk, options: [UInt8], endingAt ends: [CommitPosition]? = nil
+        _ disk: any Disk, options: [UInt8], endingAt ends: [CommitPosition]? = nil,
+        takesFile: (String) -> Bool = { _ in true }
     ) throws(JournalFailure) {
         self.disk = disk
         let recovery = try Recovery.open(disk, endingAt: ends)
@@ -62,7 +95,7 @@ public final class BackupWriter {
             files.append(File(path: path, source: .disk(file), bytes: bytes))
         }
         let versions = try asking { () throws(DiskFailure) in try disk.list(FileNames.files) }
-        for name in versions where FileNames.isVersion(name[...]) {
+        for name in versions where FileNames.isVersion(name[...]) && takesFile(name) {
             let path = "\(FileNames.files)/\(name)"
             do throws(DiskFailure) {
                 let file = try disk.open(path, forWriting: false)
@@ -93,27 +126,24 @@ public final class BackupWriter {
 
     /// The header, or the next block. Call it until `isAtEnd`.
     public func next() throws(JournalFailure) -> [UInt8] {
-        guard crc != nil else {
-            var header = ByteMaker()
-            header.put(Layout.magic)
-            header.put(Layout.version)
-            header.put(UInt64(bytes))
-            return sealed(header.bytes)
+        guard sealer.crc != nil else {
+            return sealer.header(version: Layout.version, totalBytes: bytes)
         }
         if fileOffset == files[fileIndex].bytes { (fileIndex, fileOffset) = (fileIndex + 1, nil) }
         guard fileIndex < files.count else {
             isAtEnd = true
-            return block(.end, [])
+            return sealer.block(.end, [])
         }
         let file = files[fileIndex]
         guard let offset = fileOffset else {
             fileOffset = 0
-            return block(.name, Array(file.path.utf8))
+            return sealer.block(.name, Array(file.path.utf8))
         }
         let count = min(file.bytes - offset, Layout.payloadBytesMax)
         fileOffset = offset + count
         switch file.source {
-        case .memory(let bytes): return block(.contents, Array(bytes[offset..<offset + count]))
+        case .memory(let bytes):
+            return sealer.block(.contents, Array(bytes[offset..<offset + count]))
         case .disk, .closed:
             let bytes = try asking { () throws(DiskFailure) in
                 if case .disk(let open) = file.source {
@@ -126,23 +156,25 @@ public final class BackupWriter {
             guard bytes.count == count else {
                 throw .damage(Damage(file.path, offset + bytes.count, "the file ends too early"))
             }
-            return block(.contents, bytes)
+            return sealer.block(.contents, bytes)
         }
     }
 
-    private func block(_ kind: Layout.Kind, _ payload: [UInt8]) -> [UInt8] {
-        var head = ByteMaker()
-        head.put(kind.rawValue)
-        head.put(UInt32(payload.count))
-        return sealed(head.bytes + payload)
-    }
-
-    private func sealed(_ bytes: [UInt8]) -> [UInt8] {
-        let sum = checksum(crc ?? 0, of: bytes, bytes.count)
-        crc = sum
-        var seal = ByteMaker()
-        seal.put(sum)
-        return bytes + seal.bytes
+    /// For a backup of parts: the bytes that go before each part and after the last one, and the
+    /// length of it all.
+    public static func frames(around parts: [(label: [UInt8], bytes: Int)]) -> (
+        [[UInt8]], totalBytes: Int
+    ) {
+        let framing = Layout.headBytes + Layout.checksumBytes
+        let total = parts.reduce(Layout.headerBytes + framing) {
+            $0 + framing + $1.label.count + $1.bytes
+        }
+        var sealer = Sealer()
+        let header = sealer.header(version: Layout.versionWithParts, totalBytes: total)
+        var frames = parts.map { sealer.block(.part, $0.label) }
+        frames.append(sealer.block(.end, []))
+        frames[0] = header + frames[0]
+        return (frames, total)
     }
 }
 
@@ -152,6 +184,8 @@ public struct BackupReader {
         /// A file begins. Its path is one of `FileNames`, so it cannot leave a directory.
         case file(String)
         case contents(ArraySlice<UInt8>)
+        /// The files of another node begin. The label says which of their records count.
+        case part(label: [UInt8])
     }
 
     /// Why a backup is refused, and where.
@@ -167,6 +201,9 @@ public struct BackupReader {
     private var stage = Stage.header
     private var crc: UInt32 = 0
     private var hasFile = false
+    private var hasParts = false
+    /// Within a part: the checksum before it, and where it ends.
+    private var part: (outerCRC: UInt32, end: Int)?
     /// 0 once the end mark is read.
     public private(set) var wantedBytes = Layout.headerBytes
     public private(set) var offset = 0
@@ -179,6 +216,7 @@ public struct BackupReader {
     public mutating func take(_ bytes: [UInt8]) throws(Fault) -> Piece? {
         var taker = ByteTaker(bytes)
         if case .header = stage, !taker.take(Layout.magic) {
+            if part != nil { throw damage(at: offset) }
             throw Fault(offset: 0, what: "this is not a backup of Needletail")
         }
         guard bytes.count >= wantedBytes else {
@@ -188,16 +226,20 @@ public struct BackupReader {
         switch stage {
         case .header:
             let version = taker.take(UInt32.self) ?? 0
-            totalBytes = Int(clamping: taker.take(UInt64.self) ?? 0)
-            try checkSeal(bytes, blockAt: 0)
-            guard version <= Layout.version else {
-                throw Fault(offset: 8, what: "a newer version made this backup: use that version")
+            let length = Int(clamping: taker.take(UInt64.self) ?? 0)
+            try checkSeal(bytes, blockAt: offset)
+            guard version <= (part == nil ? Layout.versionWithParts : Layout.version) else {
+                throw Fault(
+                    offset: offset + 8, what: "a newer version made this backup: use that version")
             }
+            if part == nil { (totalBytes, hasParts) = (length, version == Layout.versionWithParts) }
+            part?.end = offset &+ length
             (stage, wantedBytes) = (.head, Layout.headBytes)
             return nil
         case .head:
             guard let kind = taker.take(UInt32.self).flatMap(Layout.Kind.init),
-                let count = taker.take(UInt32.self), count <= Layout.payloadBytesMax
+                let count = taker.take(UInt32.self), count <= Layout.payloadBytesMax,
+                kind == .end || (kind == .part) == (hasParts && part == nil)
             else { throw damage(at: offset) }
             crc = checksum(crc, of: bytes, bytes.count)
             (stage, wantedBytes) = (.payload(kind), Int(count) + Layout.checksumBytes)
@@ -226,8 +268,15 @@ public struct BackupReader {
         case .contents:
             guard hasFile else { throw damage(at: start) }
             return .contents(payload)
+        case .part:
+            (part, crc, hasFile) = ((crc, 0), 0, false)
+            (stage, wantedBytes) = (.header, Layout.headerBytes)
+            return .part(label: Array(payload))
         case .end:
-            guard offset + bytes.count == totalBytes else { throw damage(at: start) }
+            guard offset + bytes.count == part?.end ?? totalBytes else { throw damage(at: start) }
+            if let ended = part.take() {
+                (crc, stage, wantedBytes) = (ended.outerCRC, .head, Layout.headBytes)
+            }
             return nil
         }
     }

@@ -16,7 +16,7 @@ public struct BackupRequest: Sendable, Equatable {
 /// Parses the arguments of `backup` and `restore`.
 enum BackupCommand {
     static let usage = "needletail backup URL|DIR DEST [--dir PATH]"
-    static let restoreUsage = "needletail restore SRC DIR"
+    static let restoreUsage = "needletail restore SRC DIR|URL"
 
     static let help = """
         Usage: \(usage)
@@ -39,15 +39,38 @@ enum BackupCommand {
 
         Checks the backup SRC, or stdin if SRC is -, and makes a node's directory of it. DIR must be new
         or empty. The node that starts there is a single node with a new id, which others can join.
-        Exits 0 when DIR is ready, 1 when it is not, 64 when asked wrongly.
+        URL is a node of a running cluster without records and accounts. The backup is unpacked in
+        TMPDIR or /var/tmp, and sent to the cluster. It logs in as `needletail backup` does.
+        Exits 0 when all is restored, 3 when the backup lacks the bytes of some files, 1 on any other
+        failure, 64 when asked wrongly.
 
           needletail restore monday.backup restored
+          needletail restore monday.backup http://127.0.0.1:6660
 
         """
 
     static func read(
         _ words: [String], environment: (String) -> String?
     ) throws(OptionsError) -> Invocation {
+        let (places, flags) = split(words)
+        let (source, destination) = try pair(places, "backup", usage)
+        var request = try request(for: source, flags, "backup", usage, environment)
+        request.destination = destination
+        return .backup(request)
+    }
+
+    static func readRestore(
+        _ words: [String], environment: (String) -> String?
+    ) throws(OptionsError) -> Invocation {
+        let isForNode = words.contains { $0.hasPrefix("http://") || $0.hasPrefix("https://") }
+        let (places, flags) = isForNode ? split(words) : (words, [])
+        let (source, target) = try pair(places, "restore", restoreUsage)
+        guard try node(target, "restore") != nil else { return .restore(source, directory: target) }
+        return .restoreInto(
+            source, try request(for: target, flags, "restore", restoreUsage, environment))
+    }
+
+    private static func split(_ words: [String]) -> (places: [String], flags: [String]) {
         var (places, flags): ([String], [String]) = ([], [])
         var rest = words[...]
         while let word = rest.popFirst() {
@@ -59,27 +82,22 @@ enum BackupCommand {
                 places.append(word)
             }
         }
-        let (source, destination) = try pair(places, "backup", usage)
+        return (places, flags)
+    }
+
+    private static func request(
+        for place: String, _ flags: [String], _ command: String, _ usage: String,
+        _ environment: (String) -> String?
+    ) throws(OptionsError) -> BackupRequest {
         guard flags.last != "", flags != ["--dir="] else {
-            throw OptionsError("backup: --dir needs a value; use it so: \(usage)")
+            throw OptionsError("\(command): --dir needs a value; use it so: \(usage)")
         }
         let token = try TokenCommand.request(
             ["--admin", "--for", "5m"] + flags, environment: environment)
         let password = environment("ADMIN_PASSWORD").flatMap { $0.isEmpty ? nil : Secret($0) }
-        return .backup(
-            BackupRequest(
-                source: try node(source) ?? .directory(source), destination: destination,
-                password: flags.isEmpty ? password : nil, token: token))
-    }
-
-    static func readRestore(_ words: [String]) throws(OptionsError) -> Invocation {
-        let (source, directory) = try pair(words, "restore", restoreUsage)
-        guard !directory.hasPrefix("http://"), !directory.hasPrefix("https://") else {
-            throw OptionsError(
-                "restore: a running node cannot take a backup; restore into a new directory, "
-                    + "start a node there, and let the others join it")
-        }
-        return .restore(source, directory: directory)
+        return BackupRequest(
+            source: try node(place, command) ?? .directory(place), destination: "-",
+            password: flags.isEmpty ? password : nil, token: token)
     }
 
     private static func pair(
@@ -96,13 +114,15 @@ enum BackupCommand {
     }
 
     /// nil: the word is no URL.
-    private static func node(_ word: String) throws(OptionsError) -> BackupRequest.Source? {
+    private static func node(_ word: String, _ command: String) throws(OptionsError)
+        -> BackupRequest.Source?
+    {
         let isSecure = word.hasPrefix("https://")
         guard isSecure || word.hasPrefix("http://") else { return nil }
         // The URL is not repeated in the error, because it may hold a password.
         guard let address = Address(url: word) else {
             throw OptionsError(
-                "backup: the URL takes a host and a port only, as in http://127.0.0.1:6660; "
+                "\(command): the URL takes a host and a port only, as in http://127.0.0.1:6660; "
                     + "set a password in ADMIN_PASSWORD")
         }
         return .node(address, isSecure: isSecure)

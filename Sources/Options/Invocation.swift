@@ -14,6 +14,8 @@ public enum Invocation: Sendable {
     case backup(BackupRequest)
     /// `restore SRC DIR`: makes a data directory from a backup.
     case restore(String, directory: String)
+    /// `restore SRC URL`: fills a running cluster. The request names its node and its admin.
+    case restoreInto(String, BackupRequest)
     /// `status [URL]`: says whether a running node is well.
     case status(Address, isSecure: Bool)
     /// `cert`: makes a certificate for this machine.
@@ -42,7 +44,8 @@ public enum Invocation: Sendable {
             return try BackupCommand.read(Array(arguments.dropFirst()), environment: environment)
         }
         if arguments.first == "restore" {
-            return try BackupCommand.readRestore(Array(arguments.dropFirst()))
+            return try BackupCommand.readRestore(
+                Array(arguments.dropFirst()), environment: environment)
         }
         if arguments.first == "status" {
             return try StatusCommand.read(Array(arguments.dropFirst()), environment: environment)

@@ -27,7 +27,7 @@ enum Subcommand: String, CaseIterable {
         case .cert: "Make a TLS certificate for this machine."
         case .check: "Check a data directory, or repair a copy of it."
         case .backup: "Copy all data of a running node or cluster into one file."
-        case .restore: "Make a new data directory from a backup."
+        case .restore: "Restore a backup into a new directory, or a running cluster."
         case .importDump: "Load an RDB file of Redis into a new data directory."
         case .exportDump: "Write a data directory as an RDB file."
         case .migrate: "Create or update the tables for accounts in PostgreSQL."

@@ -124,6 +124,37 @@ extension Paths {
                         """))
         ])
 
+    static let restore = PathDescription(
+        path: "/admin/restore", group: .operations,
+        operations: [
+            Operation(
+                method: "POST", name: "restoreRecords", title: "Take records of a backup",
+                text: """
+                    `needletail restore SRC URL` makes these requests to \
+                    [fill a running cluster](../guides/cluster.md#back-up-and-restore). An empty body asks \
+                    whether the cluster is empty.
+                    """,
+                access: .admin,
+                body: Body(
+                    text: "Records of one table, in the journal's format.",
+                    schema: #"{"type":"string","format":"binary"}"#,
+                    types: ["application/octet-stream"]),
+                replies: [
+                    Reply(
+                        status: 200, text: "The records are written, or the cluster is empty.",
+                        schema: #"{"type":"object"}"#),
+                    .badRequest, .error(401, "No token, or one that has expired."), .notAdmin,
+                    .error(409, "The cluster has records or accounts, or a member is missing."),
+                    .error(503, "A holder of the records cannot take them now."),
+                    .error(507, "A holder is at `--max-memory`."),
+                ],
+                sample: Sample(
+                    "/admin/restore", body: "{}",
+                    answer:
+                        #"{"error":"These are no records of a backup, or the node has too many tables"}"#
+                ))
+        ])
+
     static let snapshot = PathDescription(
         path: "/admin/snapshot", group: .operations,
         operations: [

@@ -10,7 +10,7 @@ public enum Paths {
         usageStats,
         login, signup, session, renewal, apiKeys, apiKey, users, oneUser, health, ready, metrics,
         stats, membership, connections, connection,
-        snapshot, backup, join, file, filePiece,
+        snapshot, backup, restore, join, file, filePiece,
         password, logout, hook, hooks, allHooks, anyHook, pushKey,
     ]
 }

@@ -53,6 +53,9 @@ public struct ClusterFile: Equatable, Sendable {
     /// The map, and the groups that the disk has. An earlier version refuses a file with them.
     var holdings: Holdings?
 
+    /// The directory may lack the records of some groups.
+    public var hasShare: Bool { holdings != nil && !isAlone }
+
     // MARK: Starting again
 
     /// The state at startup. Cursors are saved after their records, so the disk may hold records

@@ -20,12 +20,10 @@ public struct FilePort: Sendable {
 
     public init(_ exchange: ClusterExchange) { self.exchange = exchange }
 
-    public func nodes(preferring origin: UInt8) -> [String] {
+    /// The origins and addresses of the other living members.
+    public var nodes: [UInt8: String] {
         let others = exchange.view.withLock { $0?.nodes ?? [] }.filter { $0.isAlive && !$0.isMe }
-        return
-            (others.filter { $0.origin == origin }
-            + others.filter { $0.origin != origin }.shuffled())
-            .map(\.address)
+        return Dictionary(others.map { ($0.origin, $0.address) }) { first, _ in first }
     }
 
     /// Waits for the answer; nil: there is none.

@@ -54,14 +54,33 @@ public struct NodeClient {
     public func request(
         _ method: String, _ path: String, token: String? = nil, body: String = ""
     ) throws(Failure) -> (status: Int, body: Body) {
-        let reply = try connect(hasSecret: token != nil || !body.isEmpty)
+        try request(method, path, token: token, type: "application/json", bytes: body.utf8.count) {
+            _ in
+            Array(body.utf8)
+        }
+    }
+
+    /// `body` gives the next bytes from an offset on.
+    public func request(
+        _ method: String, _ path: String, token: String?, type: String, bytes: Int,
+        _ body: (Int) -> [UInt8]
+    ) throws(Failure) -> (status: Int, body: Body) {
+        let reply = try connect(hasSecret: token != nil || bytes > 0)
         // A reply to HTTP/1.0 is never chunked, and ends with the connection.
         var request = "\(method) \(path) HTTP/1.0\r\nHost: \(address)\r\n"
         if let token { request += "Authorization: Bearer \(token)\r\n" }
-        if !body.isEmpty {
-            request += "Content-Type: application/json\r\nContent-Length: \(body.utf8.count)\r\n"
+        if method != "GET" { request += "Content-Type: \(type)\r\nContent-Length: \(bytes)\r\n" }
+        try reply.send(Array((request + "\r\n").utf8))
+        var sent = 0
+        while sent < bytes {
+            let piece = body(sent)
+            guard !piece.isEmpty else {
+                throw Failure(description: "the body of \(path) ends too early")
+            }
+            // A node that refuses a long body stops reading it, and its reply says why.
+            guard (try? reply.send(piece)) != nil else { break }
+            sent += piece.count
         }
-        try reply.send(Array((request + "\r\n" + body).utf8))
         var head: [UInt8] = []
         while !head.suffix(4).elementsEqual("\r\n\r\n".utf8) {
             guard head.count < Self.textBytesMax, let byte = try reply.read(1).first else {

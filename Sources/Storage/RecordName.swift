@@ -1,7 +1,7 @@
 public import Keyspace
 
 /// The table and key of a record, with its own copy of the key.
-public struct RecordName: Hashable {
+public struct RecordName: Hashable, Sendable {
     public var table: TableNumber
     public var key: [UInt8]
 

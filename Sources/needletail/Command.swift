@@ -24,6 +24,7 @@ enum Command {
             case .check(let request): return DirectoryCheck.run(request)
             case .backup(let request): return Node.backUp(request)
             case .restore(let source, let directory): return Node.restore(source, into: directory)
+            case .restoreInto(let source, let request): return Node.restore(source, into: request)
             case .status(let address, let isSecure):
                 return Node.printStatus(of: address, isSecure: isSecure)
             case .cert(let request):

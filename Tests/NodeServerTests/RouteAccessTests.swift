@@ -40,7 +40,7 @@ import Wire
         case .file: ("/file/carol/hers", [])
         case .ownStream: ("/v1/subscribe/hers", [])
         case .logout, .password, .users, .apiKeys, .usage, .usageStats, .ownKeys, .ownStreams,
-            .snapshot, .backup, .tables, .connections:
+            .snapshot, .backup, .restore, .tables, .connections:
             (path, [])
         case .signup, .session: (path, ["GET", "POST"])
         case .login, .renewal, .join, .filePiece: (path, ["POST"])

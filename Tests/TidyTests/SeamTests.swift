@@ -33,7 +33,7 @@ private let allowedFolders: [String: [String]] = [
 
     "mail.pending": [], "mail.backlogs": ["HTTP", "Live", "RESP"],
     "mail.revealingAnswers": ["Commit", "RESP"], "mail.postponed": ["HTTP"],
-    "mail.prefixRequests": ["HTTP"],
+    "mail.prefixRequests": ["HTTP"], "mail.gatherings": ["Spread"],
     "mail.deferringPlace": ["Operations"],
     "mail.askedReads": ["HTTP"], "mail.deferBuffer": ["HTTP", "Transport"],
 

@@ -1,4 +1,5 @@
 import Accounts
+import Cluster
 import Files
 import HTTPAPI
 import Identity
@@ -35,16 +36,26 @@ extension Shard {
         guard let backup = LiveBackup(snapshotter, rules: rules, waking: waker) else {
             return replyError(line, shape, .conflict, "Another backup is in progress")
         }
+        let gathered = store.share.flatMap { gatherBackup(backup, under: $0, for: line) }
+        guard gathered != nil || store.share == nil else {
+            backup.end()
+            return replyError(
+                line, shape, .serviceUnavailable, ErrorText(GatherFailure.noHolder.sentence))
+        }
         line.phase = .streaming
         line.stream = .backup
-        snapshots.backups[line.number] = (backup, shape)
+        snapshots.backups[line.number] = (backup, shape, gathered)
+        start(backup)
+    }
+
+    mutating func start(_ backup: LiveBackup) {
         afterAllWrites { shard, hasAll in
-            if hasAll { return shard.start(backup) }
+            if hasAll { return shard.takeSnapshot(for: backup) }
             backup.fail("this node cannot confirm that it has the writes of the other nodes")
         }
     }
 
-    private mutating func start(_ backup: LiveBackup) {
+    private mutating func takeSnapshot(for backup: LiveBackup) {
         backup.heldFiles = fileStore.holdAll(
             then: fileInbox.later { shard, lost in
                 if lost > 0 {
@@ -62,27 +73,28 @@ extension Shard {
 
     /// The worker may have read a block.
     mutating func resumeBackups() {
+        for part in snapshots.servedParts { continuePart(part) }
         guard !snapshots.backups.isEmpty else { return }
         for number in snapshots.backups.keys { makeRunnable(transport.line(number)) }
     }
 
     mutating func continueBackup(_ line: Line) {
         guard line.blockCount < ShardSettings.streamBlocksMax,
-            let (backup, owedHead) = snapshots.backups[line.number]
+            let (backup, owedHead, gathered) = snapshots.backups[line.number]
         else { return }
         guard owedHead == nil || hasReplyRoom(line) else { return makeRunnable(line) }
-        switch backup.next() {
+        switch gathered.map({ nextBlock(of: $0) }) ?? backup.next() {
         case .waiting: return
         case .failed(let reason):
             log.error("backup failed", ("error", reason))
             dropBackup(line)
             guard let owedHead else { return close(line) }
-            replyError(
-                line, owedHead, .serviceUnavailable, "The backup failed: the node's log says why")
+            let why = gathered == nil ? "the node's log says why" : reason
+            replyError(line, owedHead, .serviceUnavailable, ErrorText("The backup failed: " + why))
         case .block(let bytes, let totalBytes, let isLast):
             if let owedHead {
                 beginBackupReply(line, owedHead, bytes: totalBytes)
-                snapshots.backups[line.number] = (backup, nil)
+                snapshots.backups[line.number]?.owedHead = nil
             }
             guard unsafe bytes.withUnsafeBytes({ unsafe append(line, $0, isNeeded: true) }) else {
                 return close(line)
@@ -105,7 +117,11 @@ extension Shard {
     /// Ends the connection's backup, if it has one.
     mutating func dropBackup(_ line: Line) {
         guard case .backup = line.stream else { return }
-        let backup = snapshots.backups.removeValue(forKey: line.number)?.backup
+        let ended = snapshots.backups.removeValue(forKey: line.number)
+        for flow in ended?.gathered?.parts.compactMap(\.flow) ?? [] where flow.isOpen {
+            close(flow)
+        }
+        let backup = ended?.backup
         backup?.heldFiles = nil
         backup?.end()
         if line.state != .open { log.warn("backup abandoned: its client left or stopped reading") }

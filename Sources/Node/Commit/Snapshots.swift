@@ -8,5 +8,8 @@ struct Snapshots {
     var waiters: [UInt64] = []
     var ended: UInt64 = 0
     /// The backups being sent, by line. `owedHead` is set until the reply has begun.
-    var backups: [UInt32: (backup: LiveBackup, owedHead: ReplyShape?)] = [:]
+    var backups: [UInt32: (backup: LiveBackup, owedHead: ReplyShape?, gathered: GatheredBackup?)] =
+        [:]
+    /// The part that this shard makes for another node's backup.
+    var servedParts: [BackupPart] = []
 }

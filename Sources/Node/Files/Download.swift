@@ -21,8 +21,14 @@ final class Download {
     fileprivate var isReading = false
     fileprivate var hasFailed = false
 
-    fileprivate init(_ entry: FileEntry, _ version: HeldVersion, _ range: Range<Int>) {
+    private let buffer: HeldBytes
+
+    fileprivate init(
+        _ entry: FileEntry, _ version: HeldVersion, _ range: Range<Int>, _ memory: ClientMemory
+    ) {
         (self.entry, self.version, self.range) = (entry, version, range)
+        buffer = HeldBytes(countedIn: memory)
+        _ = buffer.grow(by: min(version.bufferBytes, entry.size), isNeeded: true)
     }
 
     /// A piece that no output refers to any more, or a new one.
@@ -67,9 +73,10 @@ extension Shard {
     ) {
         let held = fileInbox.later { (shard, result: Result<HeldVersion, FileFailure>) in
             let replaced = FileFailure.unavailable("The file has just changed: try again")
+            let memory = shard.clientMemory
             then(
                 &shard,
-                result.map { Download(entry, $0, range) }.mapError {
+                result.map { Download(entry, $0, range, memory) }.mapError {
                     $0 == .changed ? replaced : $0
                 })
         }
@@ -99,7 +106,7 @@ extension Shard {
             download.ready = LongPart(piece, 0..<count)
             download.onReady?(&shard)
         }
-        fileStore.onWorker { [version = download.version] in
+        download.version.onReader { [version = download.version] in
             let room = unsafe UnsafeMutableRawBufferPointer(
                 mutating: UnsafeRawBufferPointer(rebasing: piece.bytes[..<count]))
             done(unsafe (try? version.read(at: offset, into: room)) != nil)

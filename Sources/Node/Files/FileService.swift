@@ -1,3 +1,4 @@
+import Cluster
 import Files
 import Keyspace
 import Machine
@@ -66,6 +67,18 @@ extension Shard {
         }
     }
 
+    /// The map or the living members have changed.
+    mutating func placeFiles() {
+        if fileStore.hasStarted { tellFiles(of: store.share) }
+    }
+
+    private func tellFiles(of share: Share?) {
+        fileStore.place(
+            map: share?.map.number, keeping: (share?.kept ?? .all).rawValue,
+            holders: share?.map.groups.map { Array($0.roles.filter { $0.value != .leaves }.keys) }
+                ?? [])
+    }
+
     /// The table `files`; nil: the node has too many tables.
     mutating func openFiles() -> TableNumber? {
         guard let table = unsafe store.table(Tables.filesName, adding: true) else { return nil }
@@ -76,6 +89,7 @@ extension Shard {
         }
         if files.start(source: Members(port: filePort), isInCluster: store.isInCluster, sync: sync)
         {
+            tellFiles(of: store.share)
             runOnAllShards(FileScan(walk: PrefixWalk(table))) { _, _ in files.open() }
         }
         return table
@@ -85,7 +99,7 @@ extension Shard {
 private struct Members: FileSource {
     let port: FilePort
 
-    func nodes(preferring origin: UInt8) -> [String] { port.nodes(preferring: origin) }
+    var nodes: [UInt8: String] { port.nodes }
 
     func piece(of id: VersionID, at offset: Int, from node: String) -> [UInt8]? {
         port.ask("\(id) \(offset)", of: node)

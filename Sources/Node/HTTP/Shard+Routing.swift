@@ -137,6 +137,7 @@ extension Shard {
         case .tables: routeTables(line, shape)
         case .connections, .connection: routeConnections(line, request, shape)
         case .backup: routeBackup(line, request, shape)
+        case .restore: routeRestore(line, request, shape)
         case .snapshot: takeSnapshot(line, shape)
         case .file: routeFile(line, request, shape)
         case .filePiece: routePiece(line, request, shape)

@@ -189,10 +189,7 @@ struct HookOrder {
             text.map { unsafe $0.withUnsafeBytes { unsafe HookReading.quoted($0) } } ?? "null"
         }
         let hook = stored.hook
-        var status = service.ledger.status(of: stored.number)
-        if !service.isSending, let value = store.value(.debt(id: stored.id, digest: [])) {
-            status = HookStatus(encoded: value, of: hook) ?? status
-        }
+        let status = service.status(of: stored, &store)
         let owner = service.asker(of: hook, &store).map {
             unsafe Array(store.owners.name(of: $0.principal.rawValue))
         }

@@ -1,3 +1,4 @@
+import Cluster
 import Hooks
 import Identity
 import Keyspace
@@ -9,11 +10,16 @@ import Storage
 /// mail, and the journal and the other nodes get them in the order in which it wrote them.
 enum HookRecord {
     case hook(id: [UInt8])
-    /// `digest` names a key; it is empty for the hook's status.
+    /// `digest` names a key; for the hook's status it is `statusDigest`.
     case debt(id: [UInt8], digest: [UInt8])
     /// Up to where the user has seen a log.
     case seen(id: [UInt8], digest: [UInt8])
+    /// The marks of the one node that sends while there is no map.
     case marks
+    /// A node's `HookClaim`.
+    case claim(Origin)
+    /// A node's marks for a group from before its present claim.
+    case formerMarks(group: Int, Origin)
     case pushKey
 
     private static let tag: [UInt8] = {
@@ -34,6 +40,18 @@ enum HookRecord {
     }
 
     static var debts: [UInt8] { tag + "d".utf8 }
+    static var claims: [UInt8] { tag + "c".utf8 }
+
+    static func formerMarks(group: Int) -> [UInt8] { tag + "f\(group)/".utf8 }
+
+    /// Under a map, each node stores a status of its own.
+    static func statusDigest(of origin: Origin?) -> [UInt8] {
+        origin.map { Array(".\($0)".utf8) } ?? []
+    }
+
+    static func isStatus(_ digest: [UInt8]) -> Bool {
+        digest.isEmpty || digest[0] == UInt8(ascii: ".")
+    }
 
     var key: [UInt8] {
         let slash = [UInt8(ascii: "/")]
@@ -42,6 +60,8 @@ enum HookRecord {
         case .debt(let id, let digest): Self.debts + id + slash + digest
         case .seen(let id, let digest): Self.tag + "s".utf8 + id + slash + digest
         case .marks: Self.tag + "m".utf8
+        case .claim(let origin): Self.claims + "\(origin)".utf8
+        case .formerMarks(let group, let origin): Self.formerMarks(group: group) + "\(origin)".utf8
         case .pushKey: Self.tag + "v".utf8
         }
     }

@@ -1,5 +1,6 @@
 import Accounts
 import Buffers
+import Cluster
 import Hooks
 import Identity
 import Keyspace
@@ -7,7 +8,7 @@ import Machine
 import Storage
 
 /// Keeps the `Ledger` in step with the records of hooks. It lives on shard 0, and is in use on the
-/// one node that sends. See docs/internals/decisions/0034-hooks-owe-keys.md.
+/// one node that sends or, under a map, on each node for its groups. See docs/internals/decisions/0034-hooks-owe-keys.md.
 final class HookService {
     enum Phase {
         /// There is no hook, or another node sends.
@@ -50,9 +51,10 @@ final class HookService {
     var dealing: (note: HookNote, hooks: [(topic: UInt64, rest: Set<UInt64>.Iterator)])?
     /// No hook is owed a change from before this time.
     var sinceMs = Int64.max
-    /// The marks as they are stored, and as they were when this node began to send.
+    /// The marks as they are stored, and those of each group when this node began to send.
     var marks = Marks()
-    var firstMarks = Marks()
+    var firstMarks: [Marks] = []
+    var handover: HookHandover?
     /// What has been dealt out by now, and by the last period.
     var seen = Marks()
     var seenBefore = Marks()
@@ -71,15 +73,20 @@ final class HookService {
     init(_ exchange: HookExchange) { self.exchange = exchange }
 
     var isOn: Bool { filter != nil }
+    /// nil: there is no map, and this node sends for all groups or none.
+    var groups: GroupSet? { filter?.groups }
     var isSending: Bool { if case .sending = phase { true } else { false } }
 
     // MARK: Beginning and ending
 
-    func begin(_ store: inout Store) {
+    /// Stays off if its claim can't be stored.
+    func begin(for groups: GroupSet?, _ store: inout Store) {
         end(&store)
-        filter = HookFilter(seed: Randomness.word())
-        marks = Marks(encoded: store.value(.marks) ?? [])
-        (firstMarks, seen, seenBefore) = (marks, marks, marks)
+        if let groups, !store.claimHooks(of: groups) { return }
+        filter = HookFilter(seed: Randomness.word(), groups: groups)
+        firstMarks = store.hookMarks(of: groups ?? .all)
+        marks = groups == nil ? Marks(encoded: store.value(.marks) ?? []) : Marks()
+        (seen, seenBefore) = (marks, marks)
         phase = .indexing([])
     }
 
@@ -89,9 +96,33 @@ final class HookService {
         ledger.removeAll()
         (phase, saving, filter, index) = (.off, .idle, nil, HookIndex())
         (flights, dealing, unsaved, sinceMs, endsSeen) = ([:], nil, [], .max, -1)
-        flyingBytes = 0
+        (flyingBytes, handover) = (0, nil)
         exchange.backlog.withLock { $0 = Backlog() }
         countMemory(&store)
+    }
+
+    /// Begins or continues to hand the groups over. True: that is done.
+    func handOver(_ store: inout Store) -> Bool {
+        guard isSending else { return true }
+        let nowMs = store.wallMs
+        var state = handover ?? HookHandover(sinceMs: nowMs, seen: seen)
+        if state.marksMax == nil, !(groups ?? .all).isSubset(of: store.share?.kept ?? .all) {
+            // Changes arrive up to a period out of order, and those that are late won't come now.
+            state.marksMax = nowMs - state.sinceMs >= Marks.periodMs ? state.seen : marks
+        }
+        handover = state
+        if case .idle = saving, state.periodsLeft <= 0 { return true }
+        return abs(nowMs - state.sinceMs) > 2 * HookHandover.patienceMs
+    }
+
+    /// The marks that the period which begins now may store.
+    func beginPeriod(atMs nowMs: Int64) -> Marks {
+        defer { seenBefore = seen }
+        guard let state = handover else { return seenBefore }
+        if flights.isEmpty || nowMs - state.sinceMs > HookHandover.patienceMs {
+            handover?.periodsLeft -= 1
+        }
+        return seenBefore.limited(to: state.marksMax ?? seenBefore)
     }
 
     /// Reads a few more records. True: all hooks and debts are read.
@@ -126,9 +157,12 @@ final class HookService {
             ledger.update(number, to: hook, atMs: store.wallMs)
         case .debt(let id, let digest):
             guard let value = store.value(name) else { return }
+            let isStatus = HookRecord.isStatus(digest)
+            if isStatus, digest != statusDigest(&store), store.hook(id) != nil { return }
+            if !isStatus, groups?.has(Debt.subject(of: value).group) == false { return }
             if let stored = store.hook(id),
                 ledger.restore(
-                    value, isStatus: digest.isEmpty, of: stored.number, id: id, stored.hook,
+                    value, isStatus: isStatus, of: stored.number, id: id, stored.hook,
                     atMs: store.wallMs)
             {
                 return
@@ -137,8 +171,26 @@ final class HookService {
         case .seen(let id, _):
             guard let (log, offset) = seen(name, &store) else { return }
             ledger.see(log, upTo: offset, for: store.hookNumber(id), atMs: store.wallMs)
-        case .marks, .pushKey: break
+        case .marks, .claim, .formerMarks, .pushKey: break
         }
+    }
+
+    private func statusDigest(_ store: inout Store) -> [UInt8] {
+        HookRecord.statusDigest(of: groups == nil ? nil : store.outbox.origin)
+    }
+
+    /// How a hook is doing on all nodes that send.
+    func status(of stored: StoredHook, _ store: inout Store) -> HookStatus {
+        var status = isSending ? ledger.status(of: stored.number) : HookStatus()
+        let senders: [Origin?] = store.share.map { Array($0.living.union([$0.me])) } ?? [nil]
+        for digest in senders.map(HookRecord.statusDigest)
+        where !isSending || digest != statusDigest(&store) {
+            let value = store.value(.debt(id: stored.id, digest: digest))
+            if let other = value.flatMap({ HookStatus(encoded: $0, of: stored.hook) }) {
+                status.add(other)
+            }
+        }
+        return status
     }
 
     private func number(of topic: Subject) -> UInt64 {
@@ -215,7 +267,9 @@ final class HookService {
             guard let note = exchange.backlog.withLock({ $0.next() }) else { return false }
             var hooks: [(topic: UInt64, rest: Set<UInt64>.Iterator)] = []
             // A start takes out again what had expired before it.
-            if note.expiry == nil || !firstMarks.covers(note.stamp, expiry: note.expiry) {
+            if note.expiry == nil
+                || !firstMarks[note.subject.group].covers(note.stamp, expiry: note.expiry)
+            {
                 _ = unsafe note.subject.withParts { table, key in
                     unsafe filter?.hasTopic(table, key) {
                         hooks.append(($0, index.hooks(of: $0).makeIterator()))
@@ -360,18 +414,23 @@ final class HookService {
         }
         guard case .writing(let next) = saving else { return false }
         if let record = unsaved.first {
+            let digest = record.subject?.digest ?? statusDigest(&store)
             let isSaved = ledger.save(record) {
-                store.write(.debt(id: record.id, digest: record.subject?.digest ?? []), $0).isStored
+                store.write(.debt(id: record.id, digest: digest), $0).isStored
             }
             if isSaved { unsaved.removeFirst() }
             return isSaved
         }
-        guard next == marks || store.write(.marks, next.encoded).isStored else { return false }
+        if next != marks {
+            let name = groups == nil ? HookRecord.marks : .claim(store.outbox.origin)
+            let value = groups.map { HookClaim(groups: $0, marks: next).encoded } ?? next.encoded
+            guard store.write(name, value).isStored else { return false }
+        }
         (marks, saving, unsaved) = (next, .idle, [])
         return false
     }
 
-    var hasToSave: Bool { ledger.hasUnsaved || seen != marks }
+    var hasToSave: Bool { ledger.hasUnsaved || seen != marks || handover != nil }
 
     func report(_ store: inout Store) {
         for (id, reason) in ledger.stops {

@@ -1,4 +1,5 @@
 import Accounts
+import Cluster
 import Hooks
 import Keyspace
 import Machine
@@ -13,6 +14,7 @@ private struct HookScan: ShardJob {
 
     let filter: HookFilter
     let marks: Marks
+    let marksOfGroups: [Marks]
     let sinceMs: Int64
     var cursor: UInt64 = 0
     var isAtEnd = false
@@ -25,11 +27,45 @@ private struct HookScan: ShardJob {
         guard waiting.count + shard.hooks.backlog.withLock({ $0.count }) < Self.backlogMax else {
             return .waits
         }
-        let (marks, sinceMs) = (marks, sinceMs)
-        isAtEnd = !shard.store.findHooked(&cursor) {
-            ($1 ?? $0).milliseconds >= sinceMs && !marks.covers($0, expiry: $1)
+        let (marks, marksOfGroups, sinceMs) = (marks, marksOfGroups, sinceMs)
+        isAtEnd = !shard.store.findHooked(&cursor) { stamp, expiry, group in
+            (expiry ?? stamp).milliseconds >= sinceMs && !marks.covers(stamp, expiry: expiry)
+                && group.map { marksOfGroups[$0].covers(stamp, expiry: expiry) } != true
         }
         return .more
+    }
+}
+
+/// Counts one if a key has a record that the asker may read.
+struct SightCheck: GatherJob {
+    static let kind = FlowKind.sight
+
+    let subject: Subject
+    let asker: Asker
+    var groups: GroupSet?
+
+    func step(on shard: inout Shard) -> JobStep<PrefixTally> {
+        .done(PrefixTally(count: shard.store.shows(subject, to: asker) ? 1 : 0))
+    }
+
+    func pack(into packer: inout Packer, on shard: inout Shard) {
+        packer.put(subject.text)
+        shard.pack(asker, into: &packer)
+    }
+
+    static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
+        let subject = Subject(read.takeBytes())
+        return shard.takeAsker(&read, for: flow).map { Self(subject: subject, asker: $0) }
+    }
+}
+
+extension Store {
+    fileprivate mutating func shows(_ subject: Subject, to asker: Asker) -> Bool {
+        unsafe with(subject) { store, table, key in
+            let key = table.map { unsafe Key($0, key, store.keyspace.hashing) }
+            let record = key.flatMap { store.keyspace.get($0, at: store.wallMs) }
+            return record.map { store.shows($0, to: asker) } ?? false
+        }
     }
 }
 
@@ -101,7 +137,9 @@ extension Shard {
             let key = unsafe store.with(reading.subject) { store, table, key in
                 table.map { unsafe ($0, store.keyspace.hashing.hash($0, key)) }
             }
-            if let key, hasLocks, mustWait(key.1) {
+            // The sweep may have removed the record of a group that has left.
+            let hasLeft = store.share?.served.has(reading.subject.group) == false
+            if hasLeft || key.map({ hasLocks && mustWait($0.1) }) == true {
                 let untilMs = turn.wallMs + HookReading.retryMs
                 return (reading.number, HookReading.Result.outcome(.postponed(untilMs: untilMs)))
             }
@@ -163,7 +201,7 @@ extension Shard {
         }
         // The time of day may have been set back.
         let isPeriodOver = !(1...Marks.periodMs).contains(service.periodEndMs - turn.wallMs)
-        if isPeriodOver || !service.isOn { chooseHookSender() }
+        if isPeriodOver || !service.isOn || service.handover != nil { chooseHookSender() }
         var isBusy = false
         if service.isOn {
             isBusy = inSlice { !service.load(&$0.store) }
@@ -180,7 +218,9 @@ extension Shard {
             isBusy = inSlice { service.deal(&$0.store) }
             if isPeriodOver { beginHookPeriod() }
             if inSlice({ service.save(&$0.store) }) { isBusy = true }
-            if turn.wallMs >= service.pausedUntilMs, beginAttempts() { isBusy = true }
+            if service.handover == nil, turn.wallMs >= service.pausedUntilMs, beginAttempts() {
+                isBusy = true
+            }
         }
         if isPeriodOver { service.periodEndMs = turn.wallMs + Marks.periodMs }
         service.report(&store)
@@ -194,6 +234,7 @@ extension Shard {
             guard case .sending = service.phase else {
                 return hooks.isInUse ? service.periodEndMs : nil
             }
+            if service.handover != nil { return service.periodEndMs }
             var isQuiet =
                 !store.isInCluster && !service.hasToSave && service.sweep == nil
                 && service.endsSeen == hooks.credentials.ends.changes && service.index.count > 0
@@ -212,8 +253,16 @@ extension Shard {
         return false
     }
 
+    /// The map or the living members have changed.
+    mutating func placeHooks() {
+        guard number == 0, hooks.isInUse, !isLoading else { return }
+        chooseHookSender()
+        hooks.call()
+    }
+
     /// The node that wrote the marks last sends while it lives. Then the living node with the lowest
-    /// origin takes over. A node that hears less than half of its cluster does not send.
+    /// origin takes over. Under a map, each node sends for its groups. A node that hears less than
+    /// half of its cluster does not send.
     private mutating func chooseHookSender() {
         let service = hooks.service
         var after: [UInt8] = []
@@ -225,21 +274,31 @@ extension Shard {
         if isSender, store.isInCluster, let view = hooks.cluster.view.withLock({ $0 }) {
             let living = view.nodes.filter { $0.isAlive || $0.isMe }.map(\.origin)
             let last = store.record(.marks)?.stamp.origin
-            let sender = living.first { $0 == last } ?? living.min()
+            let sender = store.share?.me ?? living.first { $0 == last } ?? living.min()
             isSender =
                 sender == store.outbox.origin && 2 * living.count >= view.nodes.count
                 && (service.isOn || view.isCaughtUp)
-            if isSender, last != sender {
-                store.write(
-                    .marks, service.isOn ? service.marks.encoded : store.value(.marks) ?? [])
+            if isSender, last != sender, store.share == nil {
+                let hasMarks = service.isOn && service.groups == nil
+                store.write(.marks, hasMarks ? service.marks.encoded : store.value(.marks) ?? [])
             }
             if service.isOn, turn.wallMs > service.periodEndMs + Self.hookStallMs {
                 service.pausedUntilMs = turn.wallMs + Self.hookStallMs
             }
         }
-        guard isSender != service.isOn else { return }
-        if isSender { service.begin(&store) } else { service.end(&store) }
-        if store.isInCluster { log.info(isSender ? "sending hooks" : "no longer sending hooks") }
+        guard isSender || service.isOn else { return }
+        let wasOn = service.isOn
+        let groups = store.share.map {
+            store.hookGroups(under: $0, having: service.groups ?? (wasOn ? .all : []))
+        }
+        if isSender, wasOn {
+            guard groups != service.groups || service.handover != nil, service.handOver(&store)
+            else { return }
+        }
+        if isSender { service.begin(for: groups, &store) } else { service.end(&store) }
+        if store.isInCluster, service.isOn != wasOn {
+            log.info(service.isOn ? "sending hooks" : "no longer sending hooks")
+        }
         let filter = service.filter
         for shard in 0..<store.shardCount { run(on: shard) { $0.store.noteHooked(by: filter) } }
     }
@@ -251,8 +310,10 @@ extension Shard {
         service.seenBefore = service.marks
         hooks.backlog.withLock { $0.hasOverflowed = false }
         let term = service.term
-        runOnAllShards(HookScan(filter: filter, marks: service.marks, sinceMs: service.sinceMs)) {
-            shard, _ in
+        let scan = HookScan(
+            filter: filter, marks: service.marks, marksOfGroups: service.firstMarks,
+            sinceMs: service.sinceMs)
+        runOnAllShards(scan) { shard, _ in
             if service.term == term { service.phase = .sending }
             shard.hooks.call()
         }
@@ -267,8 +328,7 @@ extension Shard {
         }
         service.saving = .askingShards
         // The changes of another node arrive nearly in order. So the marks stay a period behind.
-        let (term, seen) = (service.term, service.seenBefore)
-        service.seenBefore = service.seen
+        let (term, seen) = (service.term, service.beginPeriod(atMs: turn.wallMs))
         runOnAllShards(SingleStep { $0.store.hookedFloor() }) { shard, floors in
             guard service.term == term else { return }
             var marks = service.marks
@@ -296,19 +356,34 @@ extension Shard {
                 return true
             }
             // A key that the maker may not read counts as not held. Only its shard knows its owner.
+            if shard.store.share?.served.has(unless.group) == false {
+                shard.read(reading, on: target, unlessShown: unless)
+                return true
+            }
             shard.run(on: shard.shard(of: unless)) { shard in
                 var reading = reading
-                reading.isUnwanted = unsafe shard.store.with(unless) { store, table, key in
-                    let key = table.map { unsafe Key($0, key, store.keyspace.hashing) }
-                    let record = key.flatMap { store.keyspace.get($0, at: store.wallMs) }
-                    return record.map { store.shows($0, to: asker) } ?? false
-                }
+                reading.isUnwanted = shard.store.shows(unless, to: asker)
                 shard.run(on: target) { [reading] in $0.read([reading]) }
             }
             return true
         }
         for (target, batch) in readings { run(on: target) { $0.read(batch) } }
         return isBusy
+    }
+
+    /// Asks a holder of the held key first.
+    private mutating func read(_ reading: HookReading, on target: Int, unlessShown held: Subject) {
+        let check = SightCheck(subject: held, asker: reading.asker)
+        gather(check, from: GroupSet(group: held.group)) { shard, result in
+            guard case .success(let shown) = result else {
+                let later = Ledger.Outcome.postponed(untilMs: shard.turn.wallMs + Marks.periodMs)
+                shard.hooks.service.send(reading.number, .outcome(later), &shard.store)
+                return shard.hooks.call()
+            }
+            var reading = reading
+            reading.isUnwanted = shown.count > 0
+            shard.run(on: target) { [reading] in $0.read([reading]) }
+        }
     }
 
     private mutating func shard(of subject: Subject) -> Int {

@@ -17,6 +17,8 @@ import Machine
     var postponed: [(inout Shard) -> Void] = []
     /// The requests of this shard's clients that count or delete by prefix, and have no reply yet.
     var prefixRequests = 0
+    /// The requests about many groups that this shard has asked for, or serves.
+    var gatherings = 0
     /// Answers to each shard that found its mailbox full.
     var backlogs: [[UnsafeRawBufferPointer]]
     /// In this turn a request waits for room in the mailbox of its key's shard.

@@ -77,10 +77,14 @@ extension Shard {
         announceChanges()
         noticeFiles()
         serveWaiting()
-        if !peers.accounts.isEmpty {
-            peers.exchange.send(.adopt(peers.accounts), to: 0)
-            peers.accounts = []
-        }
+        passAccountsOn()
+    }
+
+    /// Hands the accounts that have arrived to the account service.
+    mutating func passAccountsOn() {
+        guard !peers.accounts.isEmpty else { return }
+        peers.exchange.send(.adopt(peers.accounts), to: 0)
+        peers.accounts = []
     }
 
     /// Handles one message from the cluster thread. False: it is not finished yet.
@@ -300,7 +304,7 @@ extension Shard {
     }
 
     /// Applies a record of an internal table as soon as it arrives.
-    private mutating func takeEffect(_ record: borrowing JournalRecord, in table: TableNumber) {
+    mutating func takeEffect(_ record: borrowing JournalRecord, in table: TableNumber) {
         if table == ReservedTable.hooks { return unsafe hookRecordArrived(Array(record.key)) }
         if table == ReservedTable.apiKeys, let id = unsafe Identifier(record.key.bytes) {
             if record.kind == .updated {

@@ -2,6 +2,7 @@ import HTTPAPI
 import Replication
 import Storage
 import Buffers
+import Cluster
 import Keyspace
 import Wire
 
@@ -124,7 +125,7 @@ extension Shard {
         sendAnswer(outcome, to: asker, ticket: ticket)
     }
 
-    private static func outcome(of failure: StrongRequest.Failure) -> Outcome {
+    static func outcome(of failure: StrongRequest.Failure) -> Outcome {
         switch failure {
         case .noMajority: .error(.serviceUnavailable, noMajority)
         case .unconfirmed: .error(.serviceUnavailable, unconfirmed)
@@ -161,14 +162,26 @@ extension Shard {
         _ table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
     ) {
         holdHome()
-        peers.leaseWaiters.lastWait += 1
-        let wait = peers.leaseWaiters.lastWait
-        peers.leaseWaiters.querySteps[wait] = { shard, count in
+        let finish = { (shard: inout Shard, count: Int?) in
             let full = Outcome.error(
                 .conflict, "A table's consistency changes only while the table is empty")
             step(&shard, count == 0 ? nil : full)
             shard.releaseHome()
         }
+        if store.isSpread(table) {
+            let census = unsafe TableCensus(.anyRecord(Array(store.tableName(table))))
+            return gather(census, from: .all, having: [.heard, .agreed]) { shard, result in
+                switch result {
+                case .success(let found): finish(&shard, found.tables.count)
+                case .failure(let failure):
+                    step(&shard, .error(.serviceUnavailable, failure.sentence))
+                    shard.releaseHome()
+                }
+            }
+        }
+        peers.leaseWaiters.lastWait += 1
+        let wait = peers.leaseWaiters.lastWait
+        peers.leaseWaiters.querySteps[wait] = finish
         peers.exchange.send(.findRecords(table, number: wait, asker: number), to: 0)
     }
 

@@ -10,6 +10,10 @@ enum FlowKind: UInt8 {
     case work = 1
     case http = 2
     case farewell = 3
+    // The kinds of `GatherJob`.
+    case page = 30
+    case count, deletion, census, sight, restore
+    case backup = 39
 }
 
 enum FlowEvent {

@@ -17,6 +17,13 @@ extension Shard {
         case .work: acceptWork(flow, first)
         case .http: acceptLogRequest(flow, first)
         case .farewell: noteFarewell(of: flow.peer)
+        case .page: serve(PageJob.self, flow, first)
+        case .count: serve(PrefixCount.self, flow, first)
+        case .deletion: serve(PrefixDeletion.self, flow, first)
+        case .census: serve(TableCensus.self, flow, first)
+        case .sight: serve(SightCheck.self, flow, first)
+        case .restore: serve(RestoreJob.self, flow, first)
+        case .backup: serveBackupPart(flow, first)
         }
     }
 

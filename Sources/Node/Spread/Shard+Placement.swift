@@ -9,5 +9,8 @@ extension Shard {
         store.share = share
         adoptSources(after: former)
         reviewGroupWaiters()
+        placeHooks()
+        placeFiles()
+        placeBackups()
     }
 }

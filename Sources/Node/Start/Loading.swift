@@ -32,7 +32,8 @@ struct Loading {
     let owners: OwnerNumbers
     let contentTypes: ContentTypes
     let credentials: SharedCredentials
-    let signals: Signals
+    /// nil: signals are not blocked.
+    let signals: Signals?
     /// A lower bound for this run's stamps: later than all that an earlier run may have issued.
     var stampMin = Stamp(rawValue: 0)
     let log: Logger
@@ -248,7 +249,7 @@ struct Loading {
         let startMs = Clock.monotonicMs()
         var reportedMs = startMs
         while !left.isOver(within: Self.signalsEveryMs) {
-            if signals.wait(timeoutMs: 0) != nil {
+            if signals?.wait(timeoutMs: 0) != nil {
                 log.info("stopped while loading")
                 exit(0)
             }

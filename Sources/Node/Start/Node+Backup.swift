@@ -6,7 +6,7 @@ public import Options
 import Replication
 import Storage
 
-/// `needletail backup` and `needletail restore`. The results are the process's exit status.
+/// `needletail backup`. The result is the process's exit status.
 extension Node {
     /// A backup's first byte comes only after a snapshot, which can take minutes.
     private static var snapshotMsMax: Int { 30 * 60_000 }
@@ -34,31 +34,6 @@ extension Node {
         }
     }
 
-    public static func restore(_ source: String, into path: String) -> Int32 {
-        exitStatus { () throws(LoadFailure) in
-            let fd = source == "-" ? 0 : unsafe Glibc.open(source, O_RDONLY | O_CLOEXEC)
-            guard fd >= 0 else { throw LoadFailure("\(SystemError("open \(source)", errno))") }
-            try RestoreTarget.requireEmpty(path)
-            let directory = try lock(path)
-            let target = try RestoreTarget(FileDisk(directory: directory.fd), in: path)
-            defer { target.discard() }
-            let input = { (count: Int) throws(LoadFailure) in try read(count, from: fd, source) }
-            try follow(source == "-" ? "stdin" : source, input, expectsEnd: true) {
-                _, piece throws(LoadFailure) in
-                if let piece { try target.add(piece) }
-            }
-            try target.finish()
-            if try RestoredOptions.read(FileDisk(directory: directory.fd), in: path).isEmpty {
-                complain(
-                    "this backup has no options: give flags such as --table-read again, or their defaults apply"
-                )
-            }
-            print("restored: start a node with --dir \(directory.path)")
-            print("users must log in again, unless the node gets the same JWT_SECRET as before")
-            return 0
-        }
-    }
-
     /// A backup there could replace a file of the node, and would be lost with the directory.
     private static func requireOutsideNodes(_ destination: String) throws(LoadFailure) {
         // Creating the file reports a folder that is missing.
@@ -79,7 +54,7 @@ extension Node {
 
     // MARK: Sources
 
-    private static func adminToken(
+    static func adminToken(
         _ request: BackupRequest, _ node: NodeClient
     ) throws(LoadFailure) -> String {
         if let password = request.password {
@@ -115,6 +90,11 @@ extension Node {
                 "\(path): this member has not received all records of its cluster yet; "
                     + "back up another member, or start this one and let it catch up")
         }
+        if member?.hasShare == true {
+            throw LoadFailure(
+                "\(path): this member has only its share of the records; back up a running node by its URL"
+            )
+        }
         if let refusal = member?.refusal, !refusal.isEmpty {
             complain(
                 "this backup may be out of date, because no node starts in \(path): \(refusal)")
@@ -145,7 +125,7 @@ extension Node {
     }
 
     /// Locks a directory, and gives it no id.
-    private static func lock(_ path: String, whenTaken: String = "a node runs there")
+    static func lock(_ path: String, whenTaken: String = "a node runs there")
         throws(LoadFailure) -> DataDirectory
     {
         do throws(SystemError) {
@@ -155,7 +135,7 @@ extension Node {
         }
     }
 
-    private static func read(_ count: Int, from fd: Int32, _ name: String) throws(LoadFailure)
+    static func read(_ count: Int, from fd: Int32, _ name: String) throws(LoadFailure)
         -> [UInt8]
     {
         var bytes = [UInt8](repeating: 0, count: count)
@@ -175,10 +155,10 @@ extension Node {
     // MARK: Copying
 
     /// Returns as many bytes as it is asked for, or fewer at the end of its input.
-    private typealias Input = (Int) throws(LoadFailure) -> [UInt8]
+    typealias Input = (Int) throws(LoadFailure) -> [UInt8]
 
     /// Reads and checks a backup, and shows the progress on a terminal.
-    private static func follow(
+    static func follow(
         _ name: String, _ input: Input, expectsEnd: Bool = false,
         _ body: ([UInt8], BackupReader.Piece?) throws(LoadFailure) -> Void
     ) throws(LoadFailure) {
@@ -209,7 +189,7 @@ extension Node {
         complain("backed up \(size) bytes to \(destination == "-" ? "stdout" : destination)")
     }
 
-    private static func system<Answer, Failure: Error>(
+    static func system<Answer, Failure: Error>(
         _ call: () throws(Failure) -> Answer
     ) throws(LoadFailure) -> Answer {
         do throws(Failure) { return try call() } catch { throw LoadFailure("\(error)") }

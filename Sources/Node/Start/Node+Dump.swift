@@ -5,6 +5,7 @@ import Journal
 import Keyspace
 import Machine
 public import Options
+import Replication
 
 /// `needletail import` and `needletail export`: import a Redis dump into a directory, or export one
 /// from it. No node may run in the directory.
@@ -35,6 +36,12 @@ extension Node {
             }
             let directory = try open(configuration)
             let log = Logger(configuration)
+            let member = try system { () throws(SystemError) in
+                try ClusterFile.read(configuration.dir)
+            }
+            if member?.hasShare == true {
+                log.warn("this member has only its share of spread tables")
+            }
             var settings = Keyspace.Settings(seed: 0)
             if let memory = configuration.memoryBytesMax { settings.memoryBytesMax = memory }
             let registry = TableRegistry(seed: 0)

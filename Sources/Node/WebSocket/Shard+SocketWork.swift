@@ -163,11 +163,13 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ request: SocketRequest, _ work: TableWork
     ) {
-        guard let table = unsafe store.table(request.table, adding: false) else {
+        let table = unsafe store.table(request.table, adding: false)
+        let name = unsafe table == nil && mayBeElsewhere(request.table) ? Array(request.table) : nil
+        guard table != nil || name != nil else {
             if unsafe confirmsAbsence(line, session, request) { return }
             return unsafe sendError(line, id: request.id, .notFound, .noSuchTable)
         }
-        if unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
+        if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
             return unsafe sendRefusal(line, session, request.id, table, work.asker)
         }
         var query = ListQuery()
@@ -180,7 +182,7 @@ extension Shard {
         credential.asker = work.asker
         unsafe beginListing(
             line, [], table, path: UnsafeRawBufferPointer(start: nil, count: 0),
-            withRecords: false, credential, query, for: question)
+            withRecords: false, credential, query, for: question, name: name)
     }
 
     /// Replaces the connection's token, before or after the old one expires. From now on the client

@@ -1,3 +1,4 @@
+public import Cluster
 import Journal
 public import Machine
 
@@ -15,6 +16,7 @@ public final class LiveBackup: @unchecked Sendable {
 
     private let snapshotter: Snapshotter
     private let options: [UInt8]
+    private let fileGroups: GroupSet
     private let waker: Waker
     private let ready = Guarded(Next.waiting)
     /// Only the worker touches it. Closing a deleted file waits for the disk, too.
@@ -22,8 +24,15 @@ public final class LiveBackup: @unchecked Sendable {
     /// Keeps the bytes of files on the disk while the backup exists. Only its shard sets it.
     public var heldFiles: (any Sendable)?
 
+    /// Whether its shard has taken a block.
+    public private(set) var hasBegun = false
+
     /// nil: another backup is in progress.
-    public init?(_ snapshotter: Snapshotter, rules: [String], waking waker: Waker) {
+    public init?(
+        _ snapshotter: Snapshotter, rules: [String], filesOf groups: GroupSet = .all,
+        waking waker: Waker
+    ) {
+        fileGroups = groups
         self.snapshotter = snapshotter
         options = RestoredOptions.contents(rules)
         self.waker = waker
@@ -40,6 +49,7 @@ public final class LiveBackup: @unchecked Sendable {
             defer { ready = .waiting }
             return ready
         }
+        if case .block = next { hasBegun = true }
         if case .block(_, _, false) = next { snapshotter.onWorker { [self] in readBlock() } }
         return next
     }
@@ -54,7 +64,10 @@ public final class LiveBackup: @unchecked Sendable {
     func open(_ disk: FileDisk, endingAt ends: [UInt64]) {
         guard snapshotter.isAdmitted(self) else { return }
         do throws(JournalFailure) {
-            writer = try BackupWriter(disk, options: options, endingAt: ends)
+            writer = try BackupWriter(disk, options: options, endingAt: ends) {
+                // See `VersionID.group`.
+                fileGroups.has((Int($0.suffix(2), radix: 16) ?? 0) & 127)
+            }
             readBlock()
         } catch {
             fail("\(error)")
@@ -79,7 +92,7 @@ public final class LiveBackup: @unchecked Sendable {
     }
 
     private func offer(_ next: Next) {
-        ready.withLock { $0 = next }
+        ready.withLock { if case .failed = $0 {} else { $0 = next } }
         waker.wake()
     }
 }

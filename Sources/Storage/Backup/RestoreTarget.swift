@@ -53,17 +53,39 @@ public final class RestoreTarget {
             switch piece {
             case .file(let path):
                 try closeFile()
-                if path.hasPrefix(FileNames.files), !hasFiles {
-                    try disk.makeDirectory(staged(FileNames.files))
-                    hasFiles = true
-                }
+                if path.hasPrefix(FileNames.files) { try makeFilesFolder() }
                 file = (try disk.create(staged(path)), 0)
             case .contents(let bytes):
                 guard let (open, offset) = file else { return }
                 try disk.write(open, Array(bytes), at: offset)
                 file = (open, offset + bytes.count)
+            case .part: break
             }
         }
+    }
+
+    /// Where the files arrive. All else in it is removed at the end.
+    public var stagingPath: String { "\(directory)/\(Self.folder)" }
+
+    public func stagingDisk() throws(LoadFailure) -> FileDisk {
+        try asking { () throws(DiskFailure) in
+            FileDisk(directory: try disk.open(Self.folder, forWriting: false).number)
+        }
+    }
+
+    /// Takes the synced bytes of a user's file from a path below `stagingPath`.
+    public func addFile(movingFrom path: String, as name: String) throws(LoadFailure) {
+        try asking { () throws(DiskFailure) in
+            try makeFilesFolder()
+            try disk.rename(
+                String(path.dropFirst(directory.count + 1)),
+                to: staged("\(FileNames.files)/\(name)"))
+        }
+    }
+
+    private func makeFilesFolder() throws(DiskFailure) {
+        if !hasFiles { try disk.makeDirectory(staged(FileNames.files)) }
+        hasFiles = true
     }
 
     /// Reads the files as `needletail check` does, and moves them into place.
@@ -95,11 +117,15 @@ public final class RestoreTarget {
     }
 
     /// Removes the folder, with whatever has not moved into place.
-    public func discard() {
-        for folder in [staged(FileNames.logs), staged(FileNames.files), Self.folder] {
-            for name in (try? disk.list(folder)) ?? [] { try? disk.remove("\(folder)/\(name)") }
-            unsafe rmdir("\(directory)/\(folder)")
+    public func discard() { Self.removeAll(stagingPath) }
+
+    /// Removes a folder with all that it has. It follows no symbolic link.
+    public static func removeAll(_ path: String) {
+        guard unsafe unlink(path) != 0, errno == EISDIR else { return }
+        for name in (try? FileDisk(directory: AT_FDCWD).list(path)) ?? [] {
+            removeAll("\(path)/\(name)")
         }
+        unsafe rmdir(path)
     }
 
     private func staged(_ path: String) -> String { "\(Self.folder)/\(path)" }

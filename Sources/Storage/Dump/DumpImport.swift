@@ -100,12 +100,8 @@ public struct DumpImport {
 
     /// Writes the snapshot, and the manifest of a run that did nothing else.
     private func write() throws(LoadFailure) -> (RDBReader, expired: Int) {
-        let epoch = Epoch(
-            node: NodeID(high: Randomness.word(), low: Randomness.word()), number: 1,
-            salt: Randomness.word(), shards: 1)
-        let header = SnapshotHeader(epoch: epoch, number: 1, starts: [0])
         let snapshot: SnapshotFile
-        do throws(DiskFailure) { snapshot = try SnapshotFile(disk, header) } catch {
+        do throws(DiskFailure) { snapshot = try .ofNewNode(disk) } catch {
             throw LoadFailure(error, in: directory)
         }
         let rows = SnapshotRows(shard: 0)
@@ -142,14 +138,7 @@ public struct DumpImport {
                 in: ReservedTable.name(ReservedTable.settings), clock.next(at: nowMs), to: rows)
         }
         do throws(DiskFailure) {
-            try snapshot.add(rows)
-            try snapshot.finish(ends: [0])
-            try snapshot.publish()
-            let logs = [Manifest.Log(start: 0, end: 0, firstSegment: 0)]
-            let manifest = Manifest(
-                node: epoch.node, snapshot: header.number,
-                runs: [Manifest.Run(number: epoch.number, salt: epoch.salt, logs: logs)])
-            try manifest.write(disk)
+            try snapshot.publishAsOnlyRun(adding: rows, disk)
         } catch {
             snapshot.abandon()
             throw LoadFailure(error, in: directory)
@@ -262,5 +251,25 @@ public struct DumpImport {
             }
             filled = count
         }
+    }
+}
+
+extension SnapshotFile {
+    /// The snapshot of a new node with one shard.
+    public static func ofNewNode(_ disk: FileDisk) throws(DiskFailure) -> SnapshotFile {
+        let epoch = Epoch(
+            node: NodeID(high: Randomness.word(), low: Randomness.word()), number: 1,
+            salt: Randomness.word(), shards: 1)
+        return try SnapshotFile(disk, SnapshotHeader(epoch: epoch, number: 1, starts: [0]))
+    }
+
+    /// Ends such a snapshot, and writes the manifest of a run that did nothing else.
+    public func publishAsOnlyRun(adding rows: SnapshotRows, _ disk: FileDisk) throws(DiskFailure) {
+        try add(rows)
+        try finish(ends: [0])
+        try publish()
+        let logs = [Manifest.Log(start: 0, end: 0, firstSegment: 0)]
+        let run = Manifest.Run(number: header.epoch.number, salt: header.epoch.salt, logs: logs)
+        try Manifest(node: header.epoch.node, snapshot: header.number, runs: [run]).write(disk)
     }
 }

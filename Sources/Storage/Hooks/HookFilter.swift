@@ -1,3 +1,4 @@
+public import Cluster
 import Glibc
 import Keyspace
 import Synchronization
@@ -13,13 +14,16 @@ import Synchronization
     private static let wholeKey: UInt64 = 0x7FF
     private static let wholeTable: UInt64 = 0x7FE
 
+    /// Under a map, the groups whose hooks this node sends.
+    public let groups: GroupSet?
     private let seed: UInt64
     /// A counter that has reached its maximum stays there.
     private let counters: UnsafeMutablePointer<Atomic<UInt8>>
     /// How many topics have a prefix of each length, and how many are whole keys.
     private let lengths: UnsafeMutablePointer<Atomic<Int>>
 
-    public init(seed: UInt64) {
+    public init(seed: UInt64, groups: GroupSet? = nil) {
+        self.groups = groups
         self.seed = seed
         unsafe counters = calloc(Self.counterCount, 1).assumingMemoryBound(to: Atomic<UInt8>.self)
         unsafe lengths = calloc(2048, 8).assumingMemoryBound(to: Atomic<Int>.self)

@@ -1,3 +1,4 @@
+import Cluster
 public import Keyspace
 
 /// A change of a key that may have a hook. The value is not kept.
@@ -33,7 +34,7 @@ public struct HookedChange {
     }
 }
 
-/// The store's outlet for hooks. It is in use only on the node that sends them.
+/// The store's outlet for hooks. It is in use only on a node that sends them.
 public struct HookedChanges {
     /// A long transaction holds changes back. Beyond this many, a scan has to find them again.
     static let countMax = 200_000
@@ -75,17 +76,19 @@ extension Store {
     }
 
     /// Goes on with a scan of this shard's records and tombstones, and notes those that `isOwed`.
-    /// False: the scan is at its end.
+    /// That is asked first without the record's group. False: the scan is at its end.
     public mutating func findHooked(
-        _ cursor: inout UInt64, isOwed: (_ stamp: Stamp, _ expiry: Stamp?) -> Bool
+        _ cursor: inout UInt64, isOwed: (_ stamp: Stamp, _ expiry: Stamp?, _ group: Int?) -> Bool
     ) -> Bool {
         var found: [Record] = []
         let isMore = keyspace.walk(&cursor) { record in
-            if record.table >= ReservedTable.count, isOwed(record.stamp, record.expiry) {
+            if record.table >= ReservedTable.count, isOwed(record.stamp, record.expiry, nil) {
                 found.append(record)
             }
         }
         for record in found where unsafe mayHaveHook(record.table, record.key) {
+            let group = unsafe group(of: record.key, in: record.table)
+            guard isOwed(record.stamp, record.expiry, group) else { continue }
             let kind: Change.Kind =
                 record.expiry != nil ? .expired : record.isTombstone ? .deleted : .updated
             let change = Change(
@@ -95,7 +98,7 @@ extension Store {
             noted.isFound = true
             if kind == .updated, record.kind == .log {
                 noted.entries = entries(of: Log(record), after: .zero, wasClosed: false) {
-                    isOwed($0.stamp, nil)
+                    isOwed($0.stamp, nil, group)
                 }
                 if noted.entries == nil { continue }
             }
@@ -124,7 +127,10 @@ extension Store {
     private mutating func mayHaveHook(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Bool {
         guard space(of: table) == .shared else { return false }
         let name = unsafe tableName(table)
-        return unsafe hooked.filter?.hasTopic(name, key) { _ in true } == true
+        guard let filter = hooked.filter, unsafe filter.hasTopic(name, key, where: { _ in true })
+        else { return false }
+        guard let groups = filter.groups else { return true }
+        return unsafe groups.has(group(of: key, in: table))
     }
 
     /// The entries at the end of a log that `isNew`. nil: a hook has nothing to send. `after` is

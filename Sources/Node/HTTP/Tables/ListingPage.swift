@@ -1,5 +1,6 @@
 import Accounts
 import Buffers
+import Cluster
 import Compression
 import HTTPAPI
 import Keyspace
@@ -131,9 +132,9 @@ import Wire
     /// to the next page. So its text is bounded as well.
     static let gatheredBytesMax = 1 << 20
 
-    let table: TableNumber
+    var table: TableNumber
     let withRecords: Bool
-    let isConfigured: Bool
+    var isConfigured: Bool
     /// The listing is aborted if this login is revoked.
     let credential: Credential
     let shape: ReplyShape
@@ -148,6 +149,9 @@ import Wire
     var written = 0
     var pages: [ListingPage]
     var isAsked: [Bool]
+    /// For a spread table, the pages are not those of shards, but of these groups.
+    var parts: [GroupSet]? = nil
+    var freshness: Freshness = []
     /// The reply so far, if there is a limit.
     var gathered = LongText()
     /// How much of that text is counted in `ClientMemory`.

@@ -1,13 +1,14 @@
 import Accounts
+import Cluster
 import Keyspace
 import Machine
 import Storage
 import Wire
 
 /// How many records one shard has counted or deleted, and why it has stopped early.
-struct PrefixTally: Sendable {
+struct PrefixTally: GatheredAnswer {
     var count = 0
-    var failure: (status: HTTPStatus, sentence: StaticString)?
+    var failure: (status: HTTPStatus, sentence: String)?
 
     init(count: Int) { self.count = count }
 
@@ -16,7 +17,35 @@ struct PrefixTally: Sendable {
             failure = (refusal.status, "The node could not finish the request")
             return
         }
-        failure = (refusal.status, sentence)
+        failure = (refusal.status, "\(sentence)")
+    }
+
+    init(_ gathered: Result<PrefixTally, GatherFailure>) {
+        switch gathered {
+        case .success(let tally): self = tally
+        case .failure(let why): failure = (.serviceUnavailable, "\(why.sentence)")
+        }
+    }
+
+    init(joining parts: [PrefixTally]) {
+        count = parts.reduce(0) { $0 + $1.count }
+        failure = parts.compactMap(\.failure).first
+    }
+
+    init(from read: inout Unpacker) {
+        count = read.take(Int.self)
+        guard read.takeFlag() else { return }
+        failure = (
+            HTTPStatus(rawValue: read.take(UInt16.self)) ?? .serviceUnavailable, read.takeText()
+        )
+    }
+
+    func pack(into packer: inout Packer) {
+        packer.put(count)
+        packer.put(failure != nil)
+        guard let failure else { return }
+        packer.put(failure.status.rawValue)
+        packer.put(failure.sentence)
     }
 
     /// The number of an expired token's topic list may soon stand for another list.
@@ -26,17 +55,29 @@ struct PrefixTally: Sendable {
 }
 
 /// Counts one shard's records that a client may read. Each step asks the rules anew.
-struct PrefixCount: ShardJob {
+struct PrefixCount: GatherJob {
+    static let kind = FlowKind.count
+
     var walk: PrefixWalk
     let credential: Credential
+    var groups: GroupSet?
     var count = 0
+
+    func pack(into packer: inout Packer, on shard: inout Shard) {
+        shard.pack(walk, credential, into: &packer)
+    }
+
+    static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
+        shard.takeWalk(&read, flow).map { Self(walk: $0, credential: $1) }
+    }
 
     mutating func step(on shard: inout Shard) -> JobStep<PrefixTally> {
         guard shard.turn.wallMs < credential.endsAtMs else { return .done(.expired) }
+        let isAsked = shard.store.filter(groups, in: walk.table)
         let access = shard.store.reading(walk.table, credential.asker)
         var found = 0
         walk.advance(in: &shard.store, steps: ListingPage.stepsMax) {
-            if access.covers($0) { found += 1 }
+            if isAsked($0), access.covers($0) { found += 1 }
         }
         count += found
         return walk.isAtEnd ? .done(PrefixTally(count: count)) : .more
@@ -45,7 +86,9 @@ struct PrefixCount: ShardJob {
 
 /// Deletes one shard's records that a client may both read and change, each as its own `DELETE`
 /// would. It is done when the last deletion is as durable as the node promises.
-struct PrefixDeletion: ShardJob {
+struct PrefixDeletion: GatherJob {
+    static let kind = FlowKind.deletion
+    static let writes = true
     /// Records examined in one step.
     private static let stepsMax = 64
     /// Deleting is much faster than delivering. After this many events it waits for the delivery,
@@ -60,6 +103,7 @@ struct PrefixDeletion: ShardJob {
             "A cluster deletes from a strong table only key by key: list the keys, and delete each")
     }
 
+    var groups: GroupSet?
     private var walk: PrefixWalk
     private let credential: Credential
     /// How many revocations are known not to concern the credential.
@@ -79,6 +123,20 @@ struct PrefixDeletion: ShardJob {
         self.credential = credential
         self.endsSeen = endsSeen
         self.needsSync = needsSync
+    }
+
+    var doneSoFar: PrefixTally? { PrefixTally(count: count) }
+
+    func pack(into packer: inout Packer, on shard: inout Shard) {
+        shard.pack(walk, credential, into: &packer)
+    }
+
+    /// No strong request deletes by prefix in a cluster, so it needs no sync.
+    static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
+        let endsSeen = shard.accounts.authenticator.endsSoFar
+        return shard.takeWalk(&read, flow).map {
+            Self($0, $1, endsSeen: endsSeen, needsSync: false)
+        }
     }
 
     mutating func step(on shard: inout Shard) -> JobStep<PrefixTally> {
@@ -111,11 +169,14 @@ struct PrefixDeletion: ShardJob {
             return .done(PrefixTally(refusal))
         }
         if keys.isEmpty {
+            let isAsked = shard.store.filter(groups, in: walk.table)
             let reading = shard.store.reading(walk.table, credential.asker)
             let writing = shard.store.writing(walk.table, credential.asker)
             var found: [[UInt8]] = []
             walk.advance(in: &shard.store, steps: Self.stepsMax) {
-                if reading.covers($0), writing.covers($0) { found.append(unsafe Array($0.key)) }
+                if isAsked($0), reading.covers($0), writing.covers($0) {
+                    found.append(unsafe Array($0.key))
+                }
             }
             keys = found[...]
         }
@@ -155,5 +216,27 @@ struct PrefixDeletion: ShardJob {
         waitsSinceMs = sinceMs
         if nowMs - sinceMs < Self.patienceMs { return .waits }
         return .done(PrefixTally(.error(.serviceUnavailable, reason)))
+    }
+}
+
+extension Shard {
+    fileprivate mutating func pack(_ walk: PrefixWalk, _ who: Credential, into packer: inout Packer)
+    {
+        pack(table: walk.table, into: &packer)
+        pack(who.asker, into: &packer)
+        packer.put(walk.prefix)
+        packer.put(who.endsAtMs)
+        packer.put(who.login)
+    }
+
+    fileprivate mutating func takeWalk(_ read: inout Unpacker, _ flow: Flow) -> (
+        PrefixWalk, Credential
+    )? {
+        guard let table = takeTable(&read, adding: true), let asker = takeAsker(&read, for: flow)
+        else { return nil }
+        return (
+            PrefixWalk(table, prefix: read.takeBytes()),
+            Credential(asker: asker, endsAtMs: read.take(Int64.self), login: read.take(UInt64.self))
+        )
     }
 }

@@ -2,21 +2,24 @@ import Accounts
 import HTTPAPI
 import Storage
 import Buffers
+import Cluster
 import Compression
 import Keyspace
 import Machine
 import Wire
 
 /// `GET /{t}/keys` and `GET /{t}/store`: merges the records of all shards in the order of their
-/// keys. It takes one page of each shard at a time, as fast as the client reads.
+/// keys. It takes one page of each shard at a time, as fast as the client reads. For a spread table
+/// it takes one page of each holder instead.
 extension Shard {
+    /// `name` is that of a shared table which this node does not know.
     mutating func beginListing(
         _ line: Line, _ shape: ReplyShape, _ table: TableNumber?, path: UnsafeRawBufferPointer,
         withRecords: Bool, _ credential: Credential, _ query: ListQuery,
         for question: SocketQuestion? = nil, exists: Bool = false,
-        consistency: TableConsistency = .inherited
+        consistency: TableConsistency = .inherited, hasToken: Bool = false, name: [UInt8]? = nil
     ) {
-        guard let table else {
+        guard table != nil || name != nil else {
             return replyError(line, shape, .notFound, .noSuchTable)
         }
         guard !line.flags.contains(.defersReplies) else {
@@ -29,16 +32,14 @@ extension Shard {
         let listing = UnsafeMutablePointer<Listing>.allocate(capacity: 1)
         unsafe listing.initialize(
             to: Listing(
-                table: table, withRecords: withRecords,
-                isConfigured: exists || store.tables[table].isConfigured,
+                table: table ?? 0, withRecords: withRecords, isConfigured: exists,
                 credential: credential, shape: shape, serial: http.listingSerial,
                 path: Self.copy(path), prefix: Self.copy(query.prefix),
                 after: Self.copy(query.after),
                 limit: query.limit == ListQuery.unlimited ? 0 : query.limit, left: query.limit,
                 pages: Array(repeating: ListingPage(), count: shards),
                 isAsked: Array(repeating: false, count: shards),
-                isCompressible: question == nil
-                    && store.rules(of: table).showsOnlyPublic(to: credential.asker),
+                freshness: freshness(of: table, consistency, hasToken: hasToken),
                 question: question))
         if case .webSocket(let session) = line.session {
             unsafe session.pointee.listing = unsafe listing
@@ -46,10 +47,114 @@ extension Shard {
             line.phase = .streaming
             line.stream = unsafe .listing(listing)
         }
-        if needsAgreement(table, consistency, isRead: true) {
+        guard let table else { return unsafe awaitTable(name ?? [], line, listing) }
+        unsafe begin(line, listing, of: table)
+    }
+
+    /// The writes that a read of many keys must see.
+    mutating func freshness(of table: TableNumber?, _ wanted: TableConsistency, hasToken: Bool)
+        -> Freshness
+    {
+        // A token may name a strong write, also for an eventual read.
+        let isAgreed =
+            needsAgreement(table, wanted, isRead: true)
+            || hasToken && table.map { store.isSpread($0) && store.isStrong($0) } == true
+        return Freshness(isAgreed ? [.agreed] : []).union(hasToken ? .heard : [])
+    }
+
+    private mutating func begin(
+        _ line: Line, _ listing: UnsafeMutablePointer<Listing>, of table: TableNumber
+    ) {
+        let isPublic = unsafe store.rules(of: table).showsOnlyPublic(
+            to: listing.pointee.credential.asker)
+        unsafe listing.pointee.table = table
+        unsafe listing.pointee.isCompressible = listing.pointee.question == nil && isPublic
+        if store.tables[table].isConfigured { unsafe listing.pointee.isConfigured = true }
+        if store.isSpread(table), let share = store.share {
+            // Groups without a holder are a part too, so that the list fails.
+            let parts = (Array(share.sources.values) + [share.orphans]).filter { !$0.isEmpty }
+            unsafe listing.pointee.parts = parts
+            unsafe listing.pointee.pages = Array(repeating: ListingPage(), count: parts.count)
+            unsafe listing.pointee.isAsked = Array(repeating: false, count: parts.count)
+        } else if unsafe listing.pointee.freshness.contains(.agreed) {
             return unsafe awaitAgreement(line, listing)
         }
         unsafe continueListing(line, listing)
+    }
+
+    /// A step for a result that comes later. It runs only if the listing is still in progress.
+    private static func resuming<Value>(
+        _ line: Line, _ listing: UnsafeMutablePointer<Listing>,
+        _ step: @escaping (inout Shard, Line, UnsafeMutablePointer<Listing>, Value) -> Void
+    ) -> (inout Shard, Result<Value, GatherFailure>) -> Void {
+        let (index, serial) = unsafe (line.number, listing.pointee.serial)
+        return { shard, result in
+            let line = shard.transport.line(index)
+            guard line.state == .open, let listing = unsafe shard.listing(of: line),
+                unsafe listing.pointee.serial == serial
+            else { return }
+            switch result {
+            case .success(let value): unsafe step(&shard, line, listing, value)
+            case .failure(let failure): unsafe shard.fail(line, listing, failure)
+            }
+            if line.state == .open { shard.makeRunnable(line) }
+        }
+    }
+
+    /// A reply that has begun ends with its connection, so that no client takes it for complete.
+    private mutating func fail(
+        _ line: Line, _ listing: UnsafeMutablePointer<Listing>, _ failure: GatherFailure
+    ) {
+        guard unsafe listing.pointee.stage != .streaming else { return close(line) }
+        unsafe refuseListing(line, listing, .serviceUnavailable, ErrorText(failure.sentence))
+    }
+
+    private mutating func awaitTable(
+        _ name: [UInt8], _ line: Line, _ listing: UnsafeMutablePointer<Listing>
+    ) {
+        unsafe listing.pointee.stage = .awaitsAgreement
+        let found = unsafe Self.resuming(line, listing) {
+            (shard, line, listing, table: TableNumber?) in
+            unsafe listing.pointee.stage = .begun
+            guard let table else {
+                return unsafe shard.refuseListing(line, listing, .notFound, .noSuchTable)
+            }
+            let (asker, prefix) = unsafe (listing.pointee.credential.asker, listing.pointee.prefix)
+            guard let refusal = unsafe shard.refusal(ofPrefix: .init(prefix), in: table, to: asker)
+            else {
+                return unsafe shard.begin(line, listing, of: table)
+            }
+            unsafe shard.refuseListing(line, listing, refusal.status, ErrorText(refusal.sentence))
+        }
+        unsafe findTable(name, having: listing.pointee.freshness, then: found)
+    }
+
+    private mutating func gatherPage(
+        _ line: Line, _ listing: UnsafeMutablePointer<Listing>, part: Int, of groups: GroupSet,
+        after: UnsafeRawBufferPointer
+    ) {
+        unsafe listing.pointee.isAsked[part] = true
+        guard clientMemory.hasRoom(ListingPage.bytesMax) else {
+            replyMemory.callForRoom()
+            let again = unsafe Self.resuming(line, listing) { (shard, line, listing, _: Void) in
+                unsafe listing.pointee.isAsked[part] = false
+                unsafe shard.continueListing(line, listing)
+            }
+            return self.after(ms: 20) { again(&$0, .success(())) }
+        }
+        let job = unsafe PageJob(
+            table: listing.pointee.table, asker: listing.pointee.credential.asker,
+            prefix: Array(listing.pointee.prefix), after: Array(after),
+            withRecords: listing.pointee.withRecords)
+        let take = unsafe Self.resuming(line, listing) {
+            (shard, line, listing, page: GatheredPage) in
+            unsafe listing.pointee.freshness.remove(.heard)
+            unsafe listing.pointee.pages[part].release()
+            unsafe listing.pointee.pages[part] = page.page(countedIn: shard.clientMemory)
+            unsafe listing.pointee.isAsked[part] = false
+            unsafe shard.continueListing(line, listing)
+        }
+        unsafe gather(job, from: groups, having: listing.pointee.freshness, then: take)
     }
 
     /// Begins the listing once this node has all strong writes that were acknowledged.
@@ -144,7 +249,7 @@ extension Shard {
         _ line: Line, _ listing: UnsafeMutablePointer<Listing>
     ) -> Bool {
         var isComplete = true
-        for shard in unsafe 0..<state.pointee.shardCount {
+        for shard in unsafe 0..<listing.pointee.pages.count {
             // An empty page that is not the last one had only records that are expired or hidden.
             while unsafe listing.pointee.pages[shard].isEmpty,
                 unsafe !listing.pointee.pages[shard].isLast
@@ -156,7 +261,12 @@ extension Shard {
                 let before = unsafe listing.pointee.pages[shard].lastKey
                 let after =
                     unsafe before.isEmpty ? UnsafeRawBufferPointer(listing.pointee.after) : before
-                if shard == number {
+                if let groups = unsafe listing.pointee.parts?[shard] {
+                    unsafe gatherPage(line, listing, part: shard, of: groups, after: after)
+                } else if unsafe store.lacksGroups(of: listing.pointee.table) {
+                    unsafe fail(line, listing, .moved)
+                    return false
+                } else if shard == number {
                     let made = unsafe makePage(
                         listing.pointee.table,
                         prefix: UnsafeRawBufferPointer(listing.pointee.prefix),
@@ -436,14 +546,15 @@ extension Shard {
     // MARK: Pages
 
     /// A page of this shard's own records. Nil: there is no memory for it now.
-    private mutating func makePage(
+    mutating func makePage(
         _ table: TableNumber, prefix: UnsafeRawBufferPointer, after: UnsafeRawBufferPointer,
-        withRecords: Bool, asker: Asker
+        withRecords: Bool, asker: Asker, of groups: GroupSet? = nil
     ) -> ListingPage? {
         guard clientMemory.hasRoom(ListingPage.bytesMax) else {
             replyMemory.callForRoom()
             return nil
         }
+        let isAsked = groups.map { store.filter($0, in: table) }
         let access = store.reading(table, asker)
         var page = ListingPage()
         page.tableCount = store.keyspace.count(of: table)
@@ -451,7 +562,7 @@ extension Shard {
             table, prefix: prefix, after: after, steps: ListingPage.stepsMax)
         var last = unsafe after
         while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
-            if access.covers(record),
+            if isAsked?(record) != false, access.covers(record),
                 !add(record, of: table, withRecords: withRecords, to: &page)
             {
                 // These records are sent now. The next page brings the rest.

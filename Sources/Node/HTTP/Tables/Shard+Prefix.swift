@@ -7,6 +7,7 @@ import Storage
 import Wire
 
 /// `GET /{t}/count` and `DELETE /{t}/keys`: every shard goes through its own records with the prefix.
+/// For a spread table, the shards of one holder of each group do.
 extension Shard {
     /// The work goes on after its client has left, so the connection limit does not bound it.
     private static var prefixRequestsMax: Int { 256 }
@@ -30,6 +31,7 @@ extension Shard {
         }
         // The query is decoded into the memory that has the table's name.
         let table = unsafe store.table(path.table, adding: false)
+        let name = unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
         let query: ListQuery
         switch unsafe ListQuery.parse(
             request.queryItems, request.bytes, scratch: http.scratch,
@@ -39,15 +41,12 @@ extension Shard {
             return replyError(line, shape, .badRequest, ErrorText(sentence))
         case .query(let parsed): query = parsed
         }
-        if let table {
-            let access = deletes ? store.writing(table, asker) : store.reading(table, asker)
-            guard unsafe access.admits(prefix: query.prefix) else {
-                let rules = store.rules(of: table)
-                let why = deletes ? Store.mayNotWrite(rules, asker) : Store.mayNotRead(rules, asker)
-                return asker.isSignedIn
-                    ? replyError(line, shape, .forbidden, ErrorText(why))
-                    : replyError(line, shape, .unauthorized, tokenRefusal(request))
-            }
+        if let table,
+            let (status, why) = unsafe refusal(
+                ofPrefix: query.prefix, in: table, to: asker, deletes: deletes)
+        {
+            return replyError(
+                line, shape, status, asker.isSignedIn ? ErrorText(why) : tokenRefusal(request))
         }
         if deletes, !query.hasPrefix {
             return replyError(
@@ -67,39 +66,47 @@ extension Shard {
         line.flags.insert(.servesManyKeys)
         let ticket = awaitAnswer(
             line, store.isInCluster && deletes ? shape.union(.withToken) : shape)
-        let finish = { (shard: inout Shard, parts: [PrefixTally]) in
-            shard.replyTally(parts, as: deletes ? "deleted" : "count", ticket: ticket)
+        let finish = { (shard: inout Shard, result: Result<PrefixTally, GatherFailure>) in
+            shard.replyTally(PrefixTally(result), as: deletes ? "deleted" : "count", ticket: ticket)
         }
-        guard let table else { return finish(&self, []) }
-        let walk = PrefixWalk(table, prefix: unsafe Array(query.prefix))
-        if deletes {
+        let prefix = unsafe Array(query.prefix)
+        let hasToken = unsafe request.field(.xNeedletailToken) != nil
+        let freshness = freshness(of: table, deletes ? .eventual : consistency, hasToken: hasToken)
+        let run = { (shard: inout Shard, table: TableNumber) in
+            let walk = PrefixWalk(table, prefix: prefix)
+            guard deletes else {
+                let job = PrefixCount(walk: walk, credential: credential)
+                return shard.gather(job, in: table, having: freshness, then: finish)
+            }
             let job = PrefixDeletion(
                 walk, credential, endsSeen: endsSeen, needsSync: consistency == .strong)
-            return runOnAllShards(job, then: finish)
+            shard.gather(job, in: table, having: freshness, then: finish)
         }
-        let job = PrefixCount(walk: walk, credential: credential)
-        guard isStrong else { return runOnAllShards(job, then: finish) }
-        let refused = [PrefixTally(.error(.serviceUnavailable, Self.noMajority))]
-        let isWaiting = afterAgreement { shard, isAgreed in
-            isAgreed ? shard.runOnAllShards(job, then: finish) : finish(&shard, refused)
+        if let table { return run(&self, table) }
+        guard let name else { return finish(&self, .success(PrefixTally(count: 0))) }
+        findTable(name, having: freshness) { shard, result in
+            guard case .success(let table?) = result else {
+                return finish(&shard, result.map { _ in PrefixTally(count: 0) })
+            }
+            let refusal = unsafe prefix.withUnsafeBytes {
+                unsafe shard.refusal(ofPrefix: $0, in: table, to: asker, deletes: deletes)
+            }
+            guard let (status, why) = refusal else { return run(&shard, table) }
+            finish(&shard, .success(PrefixTally(.error(status, why))))
         }
-        if !isWaiting { finish(&self, refused) }
     }
 
-    private mutating func replyTally(_ parts: [PrefixTally], as name: String, ticket: UInt64) {
+    private mutating func replyTally(_ tally: PrefixTally, as name: String, ticket: UInt64) {
         mail.prefixRequests -= 1
-        let count = parts.reduce(0) { $0 + $1.count }
-        let failure = parts.compactMap(\.failure).first
+        let (count, failure) = (tally.count, tally.failure)
         deliver(ticket) { shard, line, shape in
             line.flags.remove(.servesManyKeys)
             guard let (status, sentence) = failure else {
                 return shard.replyText(
                     line, shape, .ok, LongText(Array("{\"\(name)\":\(count)}".utf8)))
             }
-            let text: ErrorText =
-                name == "deleted"
-                ? "\(sentence) (some of the records may have been deleted)" : ErrorText(sentence)
-            shard.replyError(line, shape, status, text)
+            let warning = name == "deleted" ? " (some of the records may have been deleted)" : ""
+            shard.replyError(line, shape, status, ErrorText(sentence + warning))
         }
     }
 }

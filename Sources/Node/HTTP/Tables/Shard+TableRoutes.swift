@@ -13,13 +13,14 @@ extension Shard {
         withRecords: Bool
     ) {
         let table = unsafe store.table(path.table, adding: false)
-        listTable(line, request, shape, table, withRecords: withRecords)
+        let name = unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
+        listTable(line, request, shape, table, withRecords: withRecords, name: name)
     }
 
     /// `isOwn`: the table is the user's private space, which exists even if it is empty.
     mutating func listTable(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ table: TableNumber?,
-        withRecords: Bool, isOwn: Bool = false
+        withRecords: Bool, isOwn: Bool = false, name: [UInt8]? = nil
     ) {
         let shape = request.shapeOfLongReply(shape)
         guard let consistency = request.consistency else {
@@ -47,7 +48,8 @@ extension Shard {
             if isOwn { countUse(by: asker, isServed: true) }
             unsafe beginListing(
                 line, shape, table, path: request.rawPath, withRecords: withRecords,
-                credential, query, exists: isOwn, consistency: consistency)
+                credential, query, exists: isOwn, consistency: consistency,
+                hasToken: request.field(.xNeedletailToken) != nil, name: name)
         }
     }
 
@@ -57,7 +59,9 @@ extension Shard {
     ) {
         guard request.method == .put else {
             guard let table = unsafe store.table(path.table, adding: false) else {
-                return replyError(line, shape, .notFound, .noSuchTable)
+                return unsafe mayBeElsewhere(path.table)
+                    ? replySettings(line, shape, ofUnknown: Array(path.table))
+                    : replyError(line, shape, .notFound, .noSuchTable)
             }
             return replySettings(line, shape, table)
         }
@@ -73,6 +77,11 @@ extension Shard {
                     line, shape, .conflict,
                     "The write rule of files is owner: a token's write list opens other folders")
             }
+            if store.rules(of: table).write == .folder, settings.spread == true {
+                return replyError(
+                    line, shape, .conflict,
+                    "Every node has the records of files: their bytes are spread without this rule")
+            }
             let rule = store.spreadRule(of: table)
             if settings.spread == rule, store.share == nil || store.isSpread(table) == rule {
                 settings.spread = nil
@@ -84,6 +93,35 @@ extension Shard {
             }
             storeSettings(line, shape, table, settings)
         }
+    }
+
+    private mutating func replySettings(_ line: Line, _ shape: ReplyShape, ofUnknown name: [UInt8])
+    {
+        let ticket = awaitAnswer(line, shape)
+        findTable(name, having: []) { shard, result in
+            shard.deliver(ticket) { shard, line, shape in
+                switch result {
+                case .success(let table?): shard.replySettings(line, shape, table)
+                case .success: shard.replyError(line, shape, .notFound, .noSuchTable)
+                case .failure(let failure):
+                    shard.replyError(line, shape, .serviceUnavailable, ErrorText(failure.sentence))
+                }
+            }
+        }
+    }
+
+    /// Why an asker may not read, or delete, the keys with a prefix.
+    mutating func refusal(
+        ofPrefix prefix: UnsafeRawBufferPointer, in table: TableNumber, to asker: Asker,
+        deletes: Bool = false
+    ) -> (status: HTTPStatus, sentence: StaticString)? {
+        let access = deletes ? store.writing(table, asker) : store.reading(table, asker)
+        if unsafe access.admits(prefix: prefix) { return nil }
+        guard asker.isSignedIn else { return (.unauthorized, "This table needs a valid token") }
+        let rules = store.rules(of: table)
+        return (
+            .forbidden, deletes ? Store.mayNotWrite(rules, asker) : Store.mayNotRead(rules, asker)
+        )
     }
 
     /// Whether the admin sent the request. If not, the error reply has been sent.

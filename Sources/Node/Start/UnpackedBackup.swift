@@ -1,0 +1,150 @@
+import Accounts
+import Cluster
+import Files
+import Glibc
+import Journal
+import Keyspace
+import Machine
+import Options
+import Storage
+
+/// A backup in a scratch folder, with a node's directory for each of its parts. It reads one part
+/// at a time, so it needs about the memory of one node.
+final class UnpackedBackup {
+    /// A record in the journal's format. The parts of a log come under the table of their head.
+    typealias Visit = (_ space: Space, _ table: [UInt8], _ record: [UInt8]) throws(LoadFailure) ->
+        Void
+
+    private let folder: String
+    /// The label is nil in the backup of a node that has all records.
+    private var parts: [(path: String, disk: FileDisk, label: PartLabel?)] = []
+    private var target: RestoreTarget?
+    /// The options of the cluster, once the first part is read. The last rule of an option counts.
+    private(set) var rules: [String] = []
+
+    init(in folder: String) { self.folder = folder }
+
+    var isEmpty: Bool { parts.isEmpty }
+
+    func add(_ piece: BackupReader.Piece) throws(LoadFailure) {
+        if case .part(let bytes) = piece {
+            guard let label = PartLabel(encoded: bytes) else {
+                throw LoadFailure("a part of the backup is damaged")
+            }
+            return try beginPart(label)
+        }
+        if parts.isEmpty { try beginPart(nil) }
+        try target?.add(piece)
+    }
+
+    /// Checks the parts, and that they cover all groups.
+    func finish() throws(LoadFailure) {
+        try endPart()
+        guard parts.reduce([], { GroupSet.union($0)($1.label?.groups ?? .all) }) == GroupSet.all
+        else {
+            throw LoadFailure("the backup lacks some of the groups")
+        }
+        rules = try RestoredOptions.read(parts[0].disk, in: parts[0].path)
+    }
+
+    private func beginPart(_ label: PartLabel?) throws(LoadFailure) {
+        try endPart()
+        let path = "\(folder)/part-\(parts.count)"
+        let fd =
+            unsafe mkdir(path, 0o700) == 0 ? open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC) : -1
+        guard fd >= 0 else { throw LoadFailure("\(SystemError("make \(path)", errno))") }
+        parts.append((path, FileDisk(directory: fd), label))
+        target = try RestoreTarget(FileDisk(directory: fd), in: path)
+    }
+
+    private func endPart() throws(LoadFailure) {
+        try target.take()?.finish()
+    }
+
+    /// Where the bytes of a file are; nil: no node had them.
+    func path(of id: VersionID) -> String? {
+        parts.map { "\($0.path)/\(FileNames.files)/\(id)" }.first { unsafe access($0, F_OK) == 0 }
+    }
+
+    /// Visits each living record once, the node's own tables first. `begin` runs before the first.
+    func read(begin: () throws(LoadFailure) -> Void = {}, _ visit: Visit) throws(LoadFailure) {
+        for (place, part) in parts.enumerated() {
+            let loading = Loading(
+                disk: part.disk, directory: part.path, policy: .no, shardCount: 1,
+                keyspace: Keyspace.Settings(seed: Randomness.word()),
+                registry: TableRegistry(seed: 0),
+                owners: OwnerNumbers.make(), contentTypes: ContentTypes(seed: 0),
+                credentials: SharedCredentials(), signals: nil, log: Logger(Configuration()))
+            let loader = unsafe try loading.readOnly()[0]
+            defer { unsafe loader.deinitialize(count: 1).deallocate() }
+            if place == 0 {
+                unsafe rules += loader.pointee.rules
+                try begin()
+            }
+            unsafe try Self.read(
+                loader.pointee.keyspace, loading, part.label, isFirst: place == 0, visit)
+        }
+    }
+
+    private static func read(
+        _ keyspace: borrowing Keyspace, _ loading: Loading, _ label: PartLabel?, isFirst: Bool,
+        _ visit: Visit
+    ) throws(LoadFailure) {
+        var tables = Tables(seed: 0)
+        loading.registry.update(&tables)
+        var map = Placement(number: 0, replicas: 0, groups: [])
+        map.exceptions = label?.exceptions ?? []
+        let nowMs = Int64(Clock.wallMs())
+
+        func each(
+            _ table: TableNumber, _ prefix: [UInt8], _ body: (Record) throws(LoadFailure) -> Void
+        ) throws(LoadFailure) {
+            let own = UnsafeMutableRawBufferPointer.allocate(byteCount: prefix.count, alignment: 1)
+            defer { unsafe own.deallocate() }
+            unsafe own.copyBytes(from: prefix)
+            var page = unsafe keyspace.list(
+                table, prefix: .init(own), after: .init(start: nil, count: 0), steps: .max)
+            while let record = keyspace.next(&page, at: nowMs) { try body(record) }
+        }
+
+        for table in 0..<TableNumber(tables.count)
+        where table != ReservedTable.logs && table != ReservedTable.cleared {
+            let (info, name) = (
+                tables[table], unsafe tables.name(table).map { unsafe Array($0) } ?? []
+            )
+            let isSpread =
+                label != nil && table >= ReservedTable.count
+                && map.isSpread(info.space, table: name)
+            guard isFirst || isSpread else { continue }
+            func emit(_ record: Record) throws(LoadFailure) {
+                try visit(
+                    info.space, name,
+                    Store.entry(of: record, tables, loading.owners, loading.contentTypes).value)
+            }
+            try each(table, []) { record throws(LoadFailure) in
+                if isSpread,
+                    unsafe label?.groups.has(slot: Slot.of(record.key, offset: info.slotOffset))
+                        != true
+                {
+                    return
+                }
+                guard record.kind == .log, let parts = Log(record).parts else {
+                    return try emit(record)
+                }
+                func emitParts(_ kind: LogParts.Kind) throws(LoadFailure) {
+                    try each(
+                        ReservedTable.logs, unsafe parts.withKey(kind) { unsafe Array($0) }, emit)
+                }
+                // The anchor tells a node where the pages belong. But from then on it trims the log
+                // by age, and would skip pages that have not arrived.
+                let isTrimmed = Log(record).retention.ageMs > 0
+                try emit(record)
+                for kind in isTrimmed
+                    ? [LogParts.Kind.page, .side, .anchor] : [.anchor, .page, .side]
+                {
+                    try emitParts(kind)
+                }
+            }
+        }
+    }
+}
