@@ -41,7 +41,6 @@ public struct GroupHomes: Sendable {
     private let silenceMs: Int64
     private let firstTicket: UInt64
     private let flaw: Flaw?
-    private var map: Placement?
     private var leases: [WriteLease] = []
     /// How far each holder has applied this node's chain, by group.
     private var receipts: [[Origin: Mark]] = []
@@ -55,6 +54,7 @@ public struct GroupHomes: Sendable {
     private var behind: (number: UInt64, sinceMs: Int64)?
     private var next = Outputs()
 
+    public private(set) var map: Placement?
     public var taken = TakenMarks()
     /// See `WriteLease.block`.
     public private(set) var slow: GroupSet = []

@@ -12,6 +12,8 @@ public enum Barrier: Sendable {
     case closed(GroupSet?)
     /// After all shards are closed: the admitted writes are done, and the thread has their changes.
     case drained
+    /// After all shards are closed: no request of these groups waits for a home or a draft.
+    case idle(GroupSet)
     /// These versions, or newer ones, are on the disk. Only this barrier can fail.
     case stored([Entry])
 }

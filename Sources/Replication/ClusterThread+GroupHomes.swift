@@ -7,11 +7,17 @@ extension ClusterThread {
     /// Call before anything that depends on the map's number.
     private func adoptMapForHomes() {
         guard let replica, let map = replica.map, map.number != groupHomes.number else { return }
-        let hadTables = homesTables
-        homesTables = map.exceptions
+        let former = groupHomes.map
         groupHomes.adopt(map, marks: replica.marks(of: nil), stamp: presentStamp, at: nowMs)
         lendHomes(of: .all)
-        guard hadTables != homesTables else { return }
+        let leaving =
+            former?.served(by: replica.origin).subtracting(map.served(by: replica.origin)) ?? []
+        if !leaving.isEmpty {
+            // The next map drops this node once it reports this one, and its requests would fail.
+            leavingCount += 1
+            setBarrier(.closed([])) { $0.setBarrier(.idle(leaving)) { $0.leavingCount -= 1 } }
+        }
+        guard former?.exceptions != map.exceptions else { return }
         // Writes of a table that is spread now may have been admitted by the common home.
         drainingCount += 1
         setBarrier(.closed([])) { $0.setBarrier(.drained) { $0.drainingCount -= 1 } }

@@ -60,7 +60,8 @@ extension ClusterThread {
         guard nowMs >= moves.planDueMs else { return }
         moves.planDueMs = nowMs + Self.planEveryMs
         let needsMap = needsMap(members: others.count + 1)
-        sendStanding(needsMap ? replica!.report : nil)
+        let report = leavingCount > 0 ? moves.reports[replica!.origin] : replica!.report
+        sendStanding(needsMap ? report : nil)
         moves.wantsRound = false
         guard needsMap else { return }
         noteSilence()

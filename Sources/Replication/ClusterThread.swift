@@ -117,9 +117,10 @@ final class ClusterThread {
     // The state of the home protocol and of acknowledgements.
     var home = WriteLease(0, silenceMs: 0, firstTicket: 0, at: 0)
     var groupHomes = GroupHomes(0, silenceMs: 0, firstTicket: 0)
-    /// The map's list of tables as the homes last saw it, and the barriers that its changes have set.
-    var homesTables: Set<[UInt8]>?
+    /// The barriers that wait for writes of tables that have begun to be spread, and for requests of
+    /// groups that this node leaves.
     var drainingCount = 0
+    var leavingCount = 0
     var takesMinorityWrites = false
     var relayingSinceMs: Int64?
     /// The members whose last changes this node has not seen since its start.

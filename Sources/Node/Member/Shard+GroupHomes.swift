@@ -64,6 +64,16 @@ extension Shard {
         store.share.map { $0.map.hasAll(of: group, $0.me) } ?? true
     }
 
+    /// Whether a request waits for a home or a draft, in one of these groups that this node no longer serves.
+    mutating func hasRequests(of groups: GroupSet) -> Bool {
+        let groups = groups.subtracting(store.share?.served ?? .all)
+        let requests = peers.requests
+        return peers.groupWaiters.steps.contains { groups.has($0.group) }
+            || requests.contains {
+                $0.names.first.flatMap { homeGroup(of: $0) }.map(groups.has) == true
+            }
+    }
+
     // MARK: Claiming
 
     mutating func claimHome(ofGroup group: Int, isPlain: Bool) -> LeaseWaiters.Claim {

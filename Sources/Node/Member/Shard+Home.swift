@@ -16,6 +16,7 @@ struct LeaseWaiters {
         case unlocked(Int)
         /// The long writes that began until this time have ended.
         case finished(sinceMs: UInt64)
+        case idle(GroupSet)
         /// The thread has the changes that were flushed.
         case sent(Peers.Flush)
         case synced(CommitPosition, untilMs: UInt64)
@@ -224,6 +225,9 @@ extension Shard {
                 peers.leaseWaiters.isOpen = false
             }
             condition = .closed(round: peers.groupWaiters.endRound(), isCommon: groups == nil)
+        case .idle(let groups):
+            readMailboxes()
+            condition = .idle(groups)
         case .drained:
             readMailboxes()
             condition = .unlocked(transactions.locks.waitingNumbers.upperBound)
@@ -265,6 +269,7 @@ extension Shard {
             sendSafeChanges()
             tendTransfers()
             return isMet(&condition)
+        case .idle(let groups): return !hasRequests(of: groups)
         case .sent(let flush): return peers.isDone(flush)
         case .synced(let position, _):
             return unsafe store.journal?.pointee.covers(position, from: 0) == true
