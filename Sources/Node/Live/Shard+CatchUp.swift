@@ -150,9 +150,6 @@ extension Shard {
     /// Handles a catch-up answer when it reaches the front of the event queue.
     mutating func applyCatchUpPage(_ memory: UnsafeMutableRawPointer) {
         let head = unsafe memory.load(as: EventPage.Head.self)
-        if let change = unsafe head.sourceChange?.takeUnretainedValue() {
-            return restartStreams(after: change, of: Int(head.from))
-        }
         guard Int(head.connection) < transport.slotCount,
             case .events(let number) = transport.line(head.connection).stream,
             transport.line(head.connection).state == .open

@@ -103,7 +103,12 @@ extension Shard {
             case .removed: break
             case .event(let frame): unsafe beginFanOut(of: frame)
             case .page(let memory):
-                unsafe applyCatchUpPage(memory)
+                let head = unsafe memory.assumingMemoryBound(to: EventPage.Head.self)
+                if unsafe head.pointee.sourceChange == nil {
+                    unsafe applyCatchUpPage(memory)
+                } else if unsafe !restartStreams(after: &head.pointee, &budget) {
+                    return live.subscribers.queue.putBack(item)
+                }
                 unsafe EventPage.release(memory, countedIn: clientMemory)
                 budget -= Self.pageDeliveries
             case .lost(let shard): restartStreams(of: shard)

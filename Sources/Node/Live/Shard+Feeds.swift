@@ -12,6 +12,8 @@ import Wire
 extension Shard {
     /// A stream ends when no holder has answered one of its requests for this long.
     private static var sourceWaitMs: UInt64 { 5000 }
+    /// How many connections one turn examines after a change of the source.
+    private static var linesPerTurn: UInt32 { 1024 }
 
     mutating func makeFeeds() -> Feeds {
         if let feeds = live.feeds { return feeds }
@@ -280,17 +282,22 @@ extension Shard {
         for shard in 0..<store.shardCount {
             var page = unsafe EventPage(
                 EventPage.Head(
-                    connection: .max, stream: 0, subscription: 0, serial: 0, from: UInt16(number),
+                    connection: 0, stream: 0, subscription: 0, serial: 0, from: UInt16(number),
                     missing: .records))
             unsafe page.head.sourceChange = .passRetained(change)
             queue(&page, after: [], for: shard)
         }
     }
 
-    /// Restarts the streams that have got something from the former source.
+    /// Restarts the streams that have got something from the former source, from the page's
+    /// `connection` on. False: it must go on in the next turn, before any later event.
     @inline(never)
-    mutating func restartStreams(after change: SourceChange, of shard: Int) {
-        for index in transport.lineNumbers {
+    mutating func restartStreams(after page: inout EventPage.Head, _ budget: inout Int) -> Bool {
+        guard let change = unsafe page.sourceChange?.takeUnretainedValue() else { return true }
+        let (shard, first) = (Int(page.from), page.connection)
+        for index in transport.lineNumbers.dropFirst(Int(first)) {
+            page.connection = index
+            guard budget > 0, index - first < Self.linesPerTurn else { return false }
             guard case .events(let number) = transport.line(index).stream,
                 transport.line(index).state == .open
             else { continue }
@@ -302,7 +309,9 @@ extension Shard {
             guard listener != TopicIndex.none else { continue }
             restart(number)
             askNext(number)
+            budget -= 1
         }
+        return true
     }
 
     private mutating func concerns(

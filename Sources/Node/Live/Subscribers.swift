@@ -117,6 +117,14 @@ import Wire
         return item
     }
 
+    /// Undoes the last `popFirst`.
+    mutating func putBack(_ item: Item) {
+        if count == capacity { grow() }
+        first = (first - 1) & (capacity - 1)
+        count += 1
+        self[0] = item
+    }
+
     /// The item at a position, counted from the first.
     subscript(_ place: Int) -> Item {
         get { unsafe items[(first + place) & (capacity - 1)] }
