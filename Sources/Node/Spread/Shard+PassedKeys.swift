@@ -182,6 +182,13 @@ extension Shard {
     private mutating func answer(
         _ answer: PassedAnswer, _ key: PassedKey, number: UInt32, isAgreed: Bool
     ) {
+        // The group has left while the work waited. A refusal sends it to another holder.
+        if answer.status == .serviceUnavailable,
+            answer.body == ErrorText(WriteBlock.moved.sentence).body
+        {
+            key.isRefusing = true
+            return
+        }
         var packer = Packer()
         packer.put(number)
         packer.put(writeToken(isAgreed: isAgreed))
