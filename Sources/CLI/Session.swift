@@ -314,11 +314,14 @@ struct Session {
                 // A push message arrived between the command and its reply.
                 out(ReplyText.render(.push(items), form))
                 answer = nextReply()
-            case .reply(.error(let bytes)) where hops < Self.hopsMax && follow(bytes):
+            case .reply(.error(let bytes))
+            where hops < Self.hopsMax && !isInTransaction && follow(bytes):
                 hops += 1
                 answer = ask(words)
             case .reply(let value):
                 let outcome = show(value, isPlain: isPlain)
+                // EXEC ends a transaction even if it fails.
+                if name == "exec" { isInTransaction = false }
                 if outcome == .done { note(name, words, value) }
                 guard streams, outcome == .done else { return outcome }
                 return listen()
@@ -343,14 +346,15 @@ struct Session {
         }
     }
 
-    /// Follows a MOVED or ASK redirection. False: the error is not a redirection.
+    /// Follows a MOVED or ASK redirection. False: the error is not a redirection. Not for a queued
+    /// command, which would run by itself on the new connection.
     private mutating func follow(_ error: [UInt8]) -> Bool {
         let words = String(decoding: error, as: UTF8.self).split(separator: " ")
         guard words.count == 3, words[0] == "MOVED" || words[0] == "ASK",
             let colon = words[2].lastIndex(of: ":"),
             let port = UInt16(words[2][words[2].index(after: colon)...])
         else { return false }
-        let host = String(words[2][..<colon])
+        let host = String(words[2][..<colon].filter { $0 != "[" && $0 != "]" })
         if isInteractive {
             out(Array("-> Redirected to slot [\(words[1])] located at \(words[2])\n".utf8))
         }
@@ -368,7 +372,7 @@ struct Session {
         case "select":
             if let selected = text.dropFirst().first { database = selected }
         case "multi": isInTransaction = true
-        case "exec", "discard": isInTransaction = false
+        case "discard": isInTransaction = false
         case "hello":
             if let number = text.dropFirst().first.flatMap(Int.init) {
                 settings.protocolVersion = number

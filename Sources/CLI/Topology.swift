@@ -52,7 +52,7 @@ final class Topology {
     static func others(in map: [UInt8]) -> [Member] {
         String(decoding: map, as: UTF8.self).split(separator: "\n").compactMap { line in
             let words = line.split(separator: " ")
-            guard words.count > 2, words[2] == "slave" else { return nil }
+            guard words.count > 2, words[2] == "slave" || words[2] == "master" else { return nil }
             let address = words[1].prefix { $0 != "@" }
             guard let colon = address.lastIndex(of: ":"),
                 let port = UInt16(address[colon...].dropFirst())

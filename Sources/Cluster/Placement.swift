@@ -114,6 +114,8 @@ public final class Share: Equatable, Sendable {
     public let living: Set<Origin>
     public let served: GroupSet
     public let kept: GroupSet
+    /// The groups whose first living holder is this node.
+    public let led: GroupSet
     /// The first living holder of each group, which may be this node; 0: there is none.
     private let firsts: [Origin]
 
@@ -123,9 +125,11 @@ public final class Share: Equatable, Sendable {
         self.living = living
         served = map.served(by: me)
         kept = map.kept(by: me)
-        firsts = map.groups.indices.map {
+        let firsts = map.groups.indices.map {
             map.holders(of: $0).first { $0 == me || living.contains($0) } ?? 0
         }
+        self.firsts = firsts
+        led = GroupSet { firsts[$0] == me }
     }
 
     /// All nodes that hear the same members get the same answer.

@@ -448,6 +448,7 @@ extension Call {
         // remaining keys.
         guard !walk.last.isEmpty || mayReadTable() else { return true }
         let access = store.reading(context.table, context.asker)
+        let led = store.ledRecords(of: context.table)
         let pattern = unsafe words[1]
         let now = store.wallMs
         // The number of keys is known only at the end, so the head of the array is inserted last.
@@ -460,7 +461,7 @@ extension Call {
                 context.table, prefix: prefix, after: last, steps: steps)
             while let record = store.keyspace.next(&page, at: now) {
                 guard unsafe everything || Glob.matches(pattern, record.key) else { continue }
-                guard access.covers(record) else { continue }
+                guard access.covers(record), led?.has(record) != false else { continue }
                 walk.found += 1
                 unsafe out.bulk(record.key)
             }
@@ -481,13 +482,14 @@ extension Call {
     func randomKey() {
         guard mayReadTable() else { return }
         let access = store.reading(context.table, context.asker)
+        let led = store.ledRecords(of: context.table)
         var generator = SystemRandomNumberGenerator()
         for _ in 0..<Self.randomTries {
             guard let record = store.keyspace.pick(from: context.table, generator.next()) else {
                 break
             }
             guard record.expiresAt == 0 || record.expiresAt > store.wallMs,
-                access.covers(record)
+                access.covers(record), led?.has(record) != false
             else { continue }
             return unsafe out.bulk(record.key)
         }
@@ -496,7 +498,7 @@ extension Call {
         var page = unsafe store.keyspace.list(
             context.table, prefix: nothing, after: nothing, steps: 64 * Self.randomTries)
         while let record = store.keyspace.next(&page, at: store.wallMs) {
-            guard access.covers(record) else { continue }
+            guard access.covers(record), led?.has(record) != false else { continue }
             return unsafe out.bulk(record.key)
         }
         out.null()
@@ -534,6 +536,7 @@ extension Call {
         }
         guard mayReadTable() else { return }
         let access = store.reading(context.table, context.asker)
+        let led = store.ledRecords(of: context.table)
         let shards = store.shardCount
         let now = store.wallMs
         let table = context.table
@@ -556,7 +559,7 @@ extension Call {
                 pages += 1
                 isMore = store.keyspace.walk(&cursor.place) { record in
                     guard record.table == table, !record.isTombstone,
-                        record.expiresAt == 0 || record.expiresAt > now
+                        record.expiresAt == 0 || record.expiresAt > now, led?.has(record) != false
                     else { return }
                     seen += 1
                     if let kind, record.kind != kind, !(kind == .bytes && record.kind == .json) {

@@ -21,4 +21,25 @@ extension Store {
         guard let share, isSpread(table) else { return .here }
         return unsafe share.place(of: group(of: key, in: table))
     }
+
+    /// Whether any of Redis' databases is spread.
+    public var spreadsDatabases: Bool {
+        share?.map.exceptions.contains { !Placement.isSpreadByDefault($0) } ?? false
+    }
+
+    /// The records of a table that this node lists for Redis' clients; nil: all.
+    public mutating func ledRecords(of table: TableNumber) -> LedRecords? {
+        guard let share, isSpread(table) else { return nil }
+        return LedRecords(groups: share.led, offset: tables[table].slotOffset)
+    }
+}
+
+/// The records of a spread table in the groups that a node leads. Every record has one such node.
+public struct LedRecords: Sendable {
+    fileprivate let groups: GroupSet
+    fileprivate let offset: UInt16
+
+    public func has(_ record: Record) -> Bool {
+        unsafe groups.has(slot: Slot.of(record.key, offset: offset))
+    }
 }

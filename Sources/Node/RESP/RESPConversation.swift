@@ -18,7 +18,10 @@ enum RESPConversation: Conversation {
         unsafe shard.sessionIsDue(line, session)
     }
 
-    static func drain(_ line: Line, in shard: inout Shard) { shard.closeIfIdle(line) }
+    static func drain(_ line: Line, in shard: inout Shard) {
+        if unsafe line.resp?.pointee.isGuest == true { return shard.dismissGuest(line) }
+        shard.closeIfIdle(line)
+    }
 
     static func close(_ line: Line, in shard: inout Shard) { shard.endSession(line) }
 }

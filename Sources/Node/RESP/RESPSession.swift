@@ -1,4 +1,5 @@
 import Buffers
+import Cluster
 import Glibc
 import Cluster
 import Keyspace
@@ -13,8 +14,8 @@ import Wire
     var limits = RESPLimits()
     /// Served without AUTH: the client connects from loopback, to a listener that no other machine
     /// can reach.
-    let isTrusted: Bool
-    let address: String
+    var isTrusted: Bool
+    var address: String
     let local: String
     let createdMs: UInt64
     var lastMs: UInt64
@@ -65,6 +66,10 @@ import Wire
     var logsRefusals = false { didSet { isUnusual = logsRefusals || replies != .on } }
     /// Replies are dropped or refusals are logged. An ordinary command tests only this.
     private(set) var isUnusual = false
+    /// Set once the client has used a spread table.
+    var passing: PassedCommands? = nil
+    /// Set for a guest: the groups whose commands it bounces. See `GuestTalk.elsewhere`.
+    var refusedGroups: GroupSet? = nil
 
     enum Replies: UInt8 { case on, off, skipNext, skip }
 
@@ -92,6 +97,8 @@ import Wire
     var isServed: Bool { isTrusted || context.asker.isSignedIn }
     /// The reply to CLIENT GETREDIR.
     var shownRedirect: Int64 { tracking.map { Int64($0.options.redirect) } ?? -1 }
+    /// The session runs the commands of a client of another node.
+    var isGuest: Bool { refusedGroups != nil }
     var isSubscribed: Bool { subscriptionCount > 0 }
     var subscriptionCount: Int { channels.count + patterns.count + shardedChannels.count }
 }

@@ -1,4 +1,5 @@
 import Buffers
+import Cluster
 import Keyspace
 import Machine
 import RedisCommands
@@ -60,6 +61,10 @@ import Wire
     var served: UInt32? = nil
     /// Keys that changed in this turn. Collected only while some client of the node uses tracking.
     var invalidated = InvalidatedKeys()
+    /// Guests that wait until this node has the writes of all others.
+    var catchUps: [(inout Shard, Bool) -> Void] = []
+    /// The groups that have just got a new primary.
+    var settling: (groups: GroupSet, untilMs: UInt64) = ([], 0)
 
     init(
         shard: Int, hashing: KeyHash, tunables: Guarded<Tunables>,

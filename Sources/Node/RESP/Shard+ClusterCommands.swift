@@ -42,6 +42,11 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> HookVerdict {
+        if unsafe store.share != nil || session.pointee.isGuest,
+            let verdict = unsafe takeSpread(line, session, facts, words)
+        {
+            return verdict
+        }
         let isQueued = unsafe session.pointee.queue != nil
         let readsFirst =
             isQueued
@@ -173,13 +178,14 @@ extension Shard {
         guard let session = unsafe transport.line(line).resp, unsafe session.pointee.id == id
         else { return 0 }
         unsafe session.pointee.hasWaited = receipts.count >= min(max(1, wanted), receipts.others)
+        let countMax = unsafe session.pointee.passing?.receiptsMax.take() ?? .max
         switch unsafe session.pointee.homeWrites {
         case .overtaken, .reported:
             unsafe session.pointee.homeWrites = .reported
             return 0
         case .none, .unconfirmed:
             if receipts.isMajority { unsafe session.pointee.homeWrites = .none }
-            return receipts.count
+            return min(receipts.count, countMax)
         }
     }
 }

@@ -73,6 +73,7 @@ extension Shard {
         unsafe stopTracking(line, session)
         unsafe stopMonitoring(line, session)
         unsafe dropSubscriptions(session)
+        if let passing = unsafe session.pointee.passing { endPassing(passing) }
         line.session = .unknown
         unsafe session.deinitialize(count: 1)
         unsafe session.deallocate()

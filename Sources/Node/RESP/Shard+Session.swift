@@ -278,12 +278,14 @@ extension Shard {
         unsafe resp.pointee.out.bulk("id")
         unsafe resp.pointee.out.integer(Int64(session.pointee.id))
         unsafe resp.pointee.out.bulk("mode")
-        unsafe resp.pointee.out.bulk("standalone")
+        unsafe resp.pointee.out.bulk(mode)
         unsafe resp.pointee.out.bulk("role")
         unsafe resp.pointee.out.bulk("master")
         unsafe resp.pointee.out.bulk("modules")
         unsafe resp.pointee.out.array(0)
     }
+
+    var mode: String { redirects ? "cluster" : "standalone" }
 
     static var badName: StaticString {
         "ERR Client names cannot contain spaces, newlines or special characters."

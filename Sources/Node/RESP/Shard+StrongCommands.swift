@@ -169,7 +169,7 @@ extension Shard {
             return unsafe name.key.withUnsafeBytes { unsafe Slot.of($0, offset: offset) }
         }
         guard slots.allSatisfy({ $0 == slots[0] }) else {
-            return refuseCommand("CROSSSLOT Keys in request don't hash to the same slot")
+            return refuseCommand(Self.crossSlot)
         }
         flushReplies(line)
         guard line.state == .open else { return .isAnswered }

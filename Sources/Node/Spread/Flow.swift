@@ -10,6 +10,7 @@ enum FlowKind: UInt8 {
     case work = 1
     case http = 2
     case farewell = 3
+    case redis = 10
     // The kinds of `GatherJob`.
     case page = 30
     case count, deletion, census, sight, restore

@@ -16,6 +16,7 @@ extension Shard {
         case .hold: acceptHoldCall(flow, first)
         case .work: acceptWork(flow, first)
         case .http: acceptLogRequest(flow, first)
+        case .redis: acceptRedisGuest(flow, first)
         case .farewell: noteFarewell(of: flow.peer)
         case .page: serve(PageJob.self, flow, first)
         case .count: serve(PrefixCount.self, flow, first)

@@ -111,6 +111,12 @@ extension Shard {
         guard let share = store.share, share.map.isSpread(name.space, table: name.table) else {
             return store.outbox.origin
         }
+        return holder(of: group, attempts: attempts)
+    }
+
+    /// The same for a group of any spread table.
+    mutating func holder(of group: Int, attempts: Int = 0) -> Origin? {
+        guard let share = store.share else { return store.outbox.origin }
         let (stopping, nowMs) = (peers.passing.stopping, turn.nowMs)
         return share.holder(of: group, attempts: attempts) { stopping[$0] ?? 0 > nowMs }
     }

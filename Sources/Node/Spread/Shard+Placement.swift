@@ -12,5 +12,6 @@ extension Shard {
         placeHooks()
         placeFiles()
         placeBackups()
+        adoptForRedis(replacing: former)
     }
 }

@@ -144,7 +144,7 @@ extension Shard {
 
     /// Reserves client memory for more watched keys. False: client memory is full. A name that is
     /// too long for a key can never exist or change, so nothing is stored for it.
-    private mutating func mayWatch(
+    mutating func mayWatch(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
         var bytes = 0

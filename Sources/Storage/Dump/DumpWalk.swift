@@ -9,6 +9,8 @@ import Synchronization
     var isWalking = false
     /// Databases that are not finished; the current one is last.
     var tables: [(number: TableNumber, database: UInt64)] = []
+    /// For spread databases: the records that the dump takes. Other nodes have the rest in theirs.
+    var led: [TableNumber: LedRecords] = [:]
     /// The last key that was visited; empty at the beginning of a database.
     var after: [UInt8] = []
     /// The log at that key, while its entries are being copied.
@@ -86,6 +88,7 @@ extension Store {
             {
                 counts.append((database, count))
                 dump.tables.append((table, database))
+                dump.led[table] = ledRecords(of: table)
             } else {
                 leftOut += count
             }
@@ -109,6 +112,7 @@ extension Store {
             unsafe keyspace.list(table, prefix: none, after: $0, steps: DumpWalk.stepRecords)
         }
         while !rows.isFull, let record = keyspace.next(&page, at: wallMs) {
+            if dump.led[table]?.has(record) == false { continue }
             add(record, to: rows)
             guard let key = dump.stream?.key else { continue }
             dump.after = key

@@ -90,6 +90,8 @@ extension Shard {
         store.hasBlockedClients = true
         if client.group != nil { store.hasBlockedConsumers = true }
         unsafe resp.pointee.waiting.add(client)
+        // The key's group may have left while the command was on its way here.
+        if store.share != nil { releaseIfMoved(client) }
     }
 
     /// Called after each command or transaction. The client that has waited longest is served
@@ -452,6 +454,9 @@ extension Shard {
     mutating func unblock(_ line: Line, error: String?) -> Bool {
         guard line.flags.contains(.waiting), line.lastPending != PendingReplies.none else {
             return false
+        }
+        if let passing = unsafe line.resp?.pointee.passing, unblockPassed(passing, error: error) {
+            return true
         }
         let target = unsafe mail.pending.places[Int(line.lastPending)].waitsOn
         let ticket = mail.pending.ticket(line.lastPending)

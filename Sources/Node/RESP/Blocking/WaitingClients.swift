@@ -66,6 +66,7 @@ struct WaitingClients {
     }
 
     var isEmpty: Bool { clients.isEmpty }
+    var all: some Sequence<Client> { clients.values }
     var hasChanged: Bool { !changed.isEmpty }
     var hasLeaving: Bool { !leaving.isEmpty }
 

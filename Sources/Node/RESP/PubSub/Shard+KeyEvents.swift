@@ -1,3 +1,4 @@
+import Cluster
 import Keyspace
 import Machine
 import RedisCommands
@@ -42,6 +43,12 @@ extension Shard {
 
     private mutating func notify(_ event: KeyEvent, _ changed: ChangedKey) {
         guard let database = store.selectArgument(of: changed.table) else { return }
+        if store.share != nil {
+            let place = unsafe changed.key.withUnsafeBytes {
+                unsafe store.place(of: $0, in: changed.table)
+            }
+            guard place == .here else { return }
+        }
         let name = Array(event.rawValue.utf8)
         var context = RESPContext(table: changed.table)
         context.asker = Asker(changed.owner)

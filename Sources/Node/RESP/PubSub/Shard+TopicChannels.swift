@@ -14,10 +14,15 @@ extension Shard {
         unsafe channel.bytes.begins(with: topicPrefix)
     }
 
+    static func topic(ofChannel channel: UnsafeRawBufferPointer) -> RecordPath? {
+        guard unsafe isTopicChannel(channel) else { return nil }
+        return unsafe RecordPath(Array(channel[topicPrefix.utf8CodeUnitCount...]))
+    }
+
     /// PUBLISH, which every shard runs. The key's shard sends the message, and each shard counts its
     /// own subscribers.
     mutating func publishToTopic(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter) {
-        guard let path = unsafe RecordPath(Array(words[1][Self.topicPrefix.utf8CodeUnitCount...]))
+        guard let path = unsafe Self.topic(ofChannel: words[1])
         else { return out.error("ERR the name of this channel is __topic__:TABLE/KEY") }
         guard !isLoading else { return out.error("LOADING the node is still loading") }
         let table = unsafe path.table.withUnsafeBytes {

@@ -192,13 +192,42 @@ extension Shard {
             }
             if keys.isEmpty { continue }
             if keys.isAll, !isReading { tracking.forgetAll() }
-            if tracking.options.redirect != 0 {
-                redirect(keys, of: line, tracking, context)
-            } else if context.version == 3 {
-                // A RESP2 client could not tell the notification from a reply.
-                push(to: line) { Self.write(keys, into: &$0) }
+            unsafe notify(line, session, of: keys)
+        }
+    }
+
+    private mutating func notify(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, of keys: InvalidatedKeys
+    ) {
+        guard let tracking = unsafe session.pointee.tracking else { return }
+        let context = unsafe session.pointee.context
+        if tracking.options.redirect != 0 {
+            redirect(keys, of: line, tracking, context)
+        } else if unsafe context.version == 3 || session.pointee.isGuest {
+            // A RESP2 client could not tell the notification from a reply.
+            push(to: line) {
+                $0.version = 3
+                Self.write(keys, into: &$0)
             }
         }
+    }
+
+    /// Hands a guest's notification on to its client. nil stands for all keys.
+    mutating func passInvalidation(_ notification: [UInt8]?, to line: Line) {
+        guard let session = unsafe line.resp else { return }
+        var parser = RESPReplyParser()
+        parser.feed(notification ?? [])
+        guard case .reply(.push(let parts)) = parser.next(), case .array(let names)? = parts.last
+        else { return unsafe notify(line, session, of: .everything) }
+        let context = unsafe session.pointee.context
+        var keys = InvalidatedKeys()
+        for case .bulk(let key) in names {
+            keys.entries.append(
+                .init(
+                    key: key, hash: 0, table: context.table, owner: context.asker.principal,
+                    writer: 0))
+        }
+        unsafe notify(line, session, of: keys)
     }
 
     /// A client that may not read a record must not learn that it changed.

@@ -12,6 +12,8 @@ import Wire
     let mayAdminister: Bool
     /// The context of the script's commands. SELECT changes it for the rest of the script.
     var context: RESPContext
+    /// The slot of the declared keys, if their table is spread.
+    var slot: Shard.TableSlot? = nil
     let startedMs: UInt64
     /// The command that the script waits for, and whether it has been sent.
     var calls: CommandFacts? = nil

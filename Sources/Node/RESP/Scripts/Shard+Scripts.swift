@@ -86,7 +86,7 @@ extension Shard {
 
     /// The script that a command names or contains. The last script is cached, because clients
     /// often repeat it.
-    private mutating func script(
+    mutating func script(
         _ command: RESPCommand, _ words: RESPWords
     ) -> Result<ScriptText, ScriptHeader.Mistake> {
         let word = unsafe words[1]
@@ -346,10 +346,13 @@ extension Shard {
         for place in 3..<max(3, words.count) {
             unsafe machine.add(words[place], isKey: place - 3 < keys)
         }
-        return unsafe .success(
-            ScriptRun(
-                machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
-                mayAdminister: mayAdminister, atMs: turn.nowMs, state: state))
+        let run = unsafe ScriptRun(
+            machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
+            mayAdminister: mayAdminister, atMs: turn.nowMs, state: state)
+        if store.isInCluster, keys > 0, store.isSpread(context.table) {
+            run.slot = unsafe tableSlot(of: words[3], in: context.table)
+        }
+        return .success(run)
     }
 
     // MARK: Commands called by a script
@@ -442,6 +445,12 @@ extension Shard {
             case .table(let table): run.context.table = table
             }
             return .answer(RESPText.ok)
+        }
+        if store.isInCluster, store.share != nil, !staysInSlot(run, facts, words) {
+            return .answer(
+                RESPText.error(
+                    "ERR a script on a spread table uses only the slot of the keys that it declares"
+                ))
         }
         return .command(facts)
     }

@@ -75,7 +75,7 @@ extension Shard {
             ]
         case "cpu": processorMetrics()
         case "commandstats": commandMetrics()
-        case "cluster": [("cluster_enabled", "0")]
+        case "cluster": [("cluster_enabled", redirects ? "1" : "0")]
         default:
             databases.map { one in
                 (
@@ -90,7 +90,7 @@ extension Shard {
         let facts = unsafe state.pointee.facts
         let seconds = max(0, (turn.wallMs - facts.startedMs) / 1000)
         return [
-            ("redis_version", ServerFacts.redisVersion), ("redis_mode", "standalone"),
+            ("redis_version", ServerFacts.redisVersion), ("redis_mode", mode),
             ("needletail_version", facts.version), ("os", ProcessFacts.system),
             ("arch_bits", "\(Int.bitWidth)"),
             ("multiplexing_api", facts.driver), ("process_id", "\(getpid())"),

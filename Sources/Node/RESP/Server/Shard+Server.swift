@@ -1,3 +1,4 @@
+import Cluster
 import Glibc
 import Keyspace
 import Machine
@@ -118,7 +119,6 @@ extension Shard {
 
     private mutating func cluster(_ words: RESPWords, into out: inout RESPWriter) {
         guard let row = out.subcommand(of: .cluster, words) else { return }
-        let address = ClusterAddress(unsafe state.pointee.facts.address)
         let id = Self.clusterID(unsafe state.pointee.facts.nodeID)
         let nodes = clusterNodes
         switch row.name {
@@ -134,46 +134,17 @@ extension Shard {
         case "keyslot": unsafe out.integer(Int(Slot.of(words[2])))
         case "myid": out.bulk(id)
         case "info":
+            let size = masters.count { !$0.slots.isEmpty }
+            let epoch = redirects ? store.share?.map.number ?? 1 : 1
             out.verbatim(
                 "txt",
                 "cluster_state:ok\r\ncluster_slots_assigned:16384\r\ncluster_slots_ok:16384\r\n"
                     + "cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:\(max(1, nodes.count))\r\n"
-                    + "cluster_size:1\r\ncluster_current_epoch:1\r\ncluster_my_epoch:1\r\n")
+                    + "cluster_size:\(size)\r\ncluster_current_epoch:\(epoch)\r\n"
+                    + "cluster_my_epoch:\(epoch)\r\n")
         case "nodes": out.verbatim("txt", nodesText())
-        case "slots":
-            out.array(1)
-            out.array(3)
-            out.integer(0)
-            out.integer(16383)
-            out.array(4)
-            out.bulk(address.host)
-            out.integer(address.port)
-            out.bulk(id)
-            out.array(0)
-        case "shards":
-            out.array(1)
-            out.map(2)
-            out.bulk("slots")
-            out.array(2)
-            out.integer(0)
-            out.integer(16383)
-            out.bulk("nodes")
-            out.array(1)
-            out.map(7)
-            out.bulk("id")
-            out.bulk(id)
-            out.bulk("port")
-            out.integer(address.port)
-            out.bulk("ip")
-            out.bulk(address.host)
-            out.bulk("endpoint")
-            out.bulk(address.host)
-            out.bulk("role")
-            out.bulk("master")
-            out.bulk("replication-offset")
-            out.integer(Int64(store.keyspace.position))
-            out.bulk("health")
-            out.bulk("online")
+        case "slots": Self.writeSlots(of: masters, into: &out)
+        case "shards": writeShards(of: masters, into: &out)
         case "countkeysinslot":
             guard let slot = unsafe out.requireInteger(words[2]) else { return }
             guard slot >= 0, slot < Int64(Slot.count) else { return out.error("ERR Invalid slot") }
@@ -182,7 +153,55 @@ extension Shard {
         }
     }
 
+    private static func writeSlots(of masters: [Master], into out: inout RESPWriter) {
+        let ranges = masters.flatMap { master in master.slots.map { ($0, master) } }
+        out.array(ranges.count)
+        for (slots, master) in ranges.sorted(by: { $0.0.lowerBound < $1.0.lowerBound }) {
+            out.array(3)
+            out.integer(slots.lowerBound)
+            out.integer(slots.upperBound)
+            out.array(4)
+            out.bulk(master.address.host)
+            out.integer(master.address.port)
+            out.bulk(master.id)
+            out.array(0)
+        }
+    }
+
+    private func writeShards(of masters: [Master], into out: inout RESPWriter) {
+        out.array(masters.count)
+        for master in masters {
+            out.map(2)
+            out.bulk("slots")
+            out.array(2 * master.slots.count)
+            for slots in master.slots {
+                out.integer(slots.lowerBound)
+                out.integer(slots.upperBound)
+            }
+            out.bulk("nodes")
+            out.array(1)
+            out.map(7)
+            out.bulk("id")
+            out.bulk(master.id)
+            out.bulk("port")
+            out.integer(master.address.port)
+            out.bulk("ip")
+            out.bulk(master.address.host)
+            out.bulk("endpoint")
+            out.bulk(master.address.host)
+            out.bulk("role")
+            out.bulk("master")
+            out.bulk("replication-offset")
+            out.integer(Int64(store.keyspace.position))
+            out.bulk("health")
+            out.bulk(master.isAlive ? "online" : "failed" as String)
+        }
+    }
+
     private mutating func nodesText() -> String {
+        if redirects, let epoch = store.share?.map.number {
+            return masters.map { $0.line(epoch: epoch) }.joined()
+        }
         let address = ClusterAddress(unsafe state.pointee.facts.address)
         let id = Self.clusterID(unsafe state.pointee.facts.nodeID)
         var text =
@@ -211,7 +230,7 @@ extension Shard {
     }
 
     /// The node's id in the forty hexadecimal digits that cluster clients expect.
-    private static func clusterID(_ nodeID: String) -> String {
+    static func clusterID(_ nodeID: String) -> String {
         var text = ""
         for byte in nodeID.utf8 {
             text += byte < 16 ? "0" : ""
@@ -222,7 +241,7 @@ extension Shard {
 }
 
 /// The node's address as host and port, for the replies to CLUSTER.
-private struct ClusterAddress {
+struct ClusterAddress {
     var host: String
     var port: Int
 

@@ -1,0 +1,268 @@
+import Buffers
+import Cluster
+import Keyspace
+import RedisCommands
+import Storage
+import Wire
+
+/// Sends requests to a connection's guests, and takes their replies. A request that has not run
+/// goes to another holder, and so does a read without a reply. A write never runs twice.
+extension Shard {
+    typealias ReplyTaker = (inout Shard, [UInt8]) -> Void
+
+    /// A bounced request is sent again after a pause, in which a new map can reach all nodes.
+    static var bouncePauseMs: UInt64 { 20 }
+    static var bouncingMsMax: UInt64 { 5000 }
+    /// A connection keeps this many guests for tables that it has selected before.
+    private static var spareGuestsMax: Int { 32 }
+
+    static var noAnswer: StaticString { "TRYAGAIN No node that holds this key takes the command" }
+    /// Client libraries repeat a command after CLUSTERDOWN and TRYAGAIN, but not after this.
+    static var unconfirmedReply: [UInt8] {
+        RESPText.error(
+            "UNCONFIRMED The key's node has fallen silent: the write may still take effect")
+    }
+
+    func settings(of session: UnsafeMutablePointer<RESPSession>) -> GuestSettings {
+        let (context, options) = unsafe (session.pointee.context, session.pointee.tracking?.options)
+        var tracking = GuestSettings.Tracking.off
+        if let options, options.mode != .broadcast {
+            tracking = options.hasNoLoop ? .withoutOwnWrites : .on
+        }
+        return GuestSettings(
+            table: context.table, asker: context.asker, version: context.version,
+            readsLocally: unsafe session.pointee.readsLocally, tracking: tracking)
+    }
+
+    // MARK: The client's connection
+
+    /// Leaves the command in the input until the passed ones are answered.
+    mutating func awaitPassed(_ line: Line, _ passing: PassedCommands) -> HookVerdict {
+        line.flags.insert(.awaitsHome)
+        passing.isAwaited = true
+        // Then it waits for another shard or for room, which do not report here.
+        if passing.isIdle { after(ms: 1) { $0.continuePassing(passing) } }
+        return .waits
+    }
+
+    /// Takes the next place among the connection's replies. nil: the connection has closed.
+    /// `isNeeded`: the reply may have values that are no longer stored, so it is never dropped.
+    mutating func awaitPassedReply(_ line: Line, holdsLine: Bool, isNeeded: Bool = false)
+        -> ReplyTaker?
+    {
+        flushReplies(line)
+        guard line.state == .open else { return nil }
+        let ticket = awaitAnswer(line, [])
+        if unsafe resp.pointee.mutes, let place = mail.pending.place(of: ticket) {
+            unsafe mail.pending.places[Int(place)].isMuted = true
+        }
+        if holdsLine { line.flags.insert(.servesManyKeys) }
+        return { shard, reply in
+            if holdsLine, let index = shard.connection(of: ticket) {
+                shard.transport.line(index).flags.subtract([.servesManyKeys, .waiting])
+            }
+            shard.answer(ticket, passed: reply, isNeeded: isNeeded)
+        }
+    }
+
+    private mutating func answer(_ ticket: UInt64, passed reply: [UInt8], isNeeded: Bool) {
+        var (text, parts) = (reply, [LongText.Part]())
+        if reply.count > ReplyMemory.inlineBytesMax {
+            // The client may be slow to read it.
+            let isHeld = replyMemory.reserve(reply.count - 1)
+            guard isHeld || isNeeded else {
+                replyMemory.callForRoom()
+                return answer(ticket, passed: RESPTransaction.outOfRoom, isNeeded: true)
+            }
+            let rest = SharedBytes(reply.count - 1, countedIn: clientMemory, isCounted: isHeld) {
+                writer in
+                unsafe reply.dropFirst().withUnsafeBytes { unsafe writer.write($0) }
+            }
+            (text, parts) = ([reply[0]], [LongText.Part(at: 1, part: LongPart(rest))])
+        }
+        unsafe text.withUnsafeBytes {
+            unsafe postReply($0, parts, telling: 0, to: number, ticket: ticket)
+        }
+    }
+
+    /// Called when the connection has closed.
+    mutating func endPassing(_ passing: PassedCommands) {
+        passing.isOver = true
+        for guest in passing.guests { drop(guest, passing, mayHaveRun: true) }
+    }
+
+    /// CLIENT UNBLOCK. False: no guest is blocked.
+    mutating func unblockPassed(_ passing: PassedCommands, error: String?) -> Bool {
+        let guest = passing.guests.first { $0.sent.last?.request.blocks == true }
+        guard let flow = guest?.flow else { return false }
+        send(Array((error ?? "").utf8), tag: GuestTalk.unblockTag, on: flow)
+        return true
+    }
+
+    // MARK: Sending
+
+    /// The connection's guest on a node. A new one lives on the shard that `shard` stands for.
+    mutating func guestLink(
+        on node: Origin, _ settings: GuestSettings, _ passing: PassedCommands, shard: Int
+    ) -> GuestLink {
+        if let known = passing.guests.first(where: { $0.node == node && $0.settings == settings }) {
+            return known
+        }
+        let spare = passing.guests.filter { $0.settings != settings && $0.sent.isEmpty }
+        for (number, old) in spare.reversed().enumerated()
+        where number >= Self.spareGuestsMax || old.settings.asker != settings.asker {
+            forget(old, passing)
+        }
+        let guest = GuestLink(on: node, settings, serial: passing.nextSerial())
+        switch settings.tracking {
+        case .off: break
+        case .on: guest.preface = [GuestTalk.command("client", "tracking", "on")]
+        case .withoutOwnWrites:
+            guest.preface = [GuestTalk.command("client", "tracking", "on", "noloop")]
+        }
+        // On the client's own shard, a guest's commands keep their order with those run directly.
+        guest.flow = openFlow(
+            to: node, shard: node == store.outbox.origin ? number : shard, kind: .redis,
+            first: introduction(settings, of: transport.line(passing.line))
+        ) { shard, _, event in shard.take(event, from: guest, passing) }
+        passing.guests.append(guest)
+        return guest
+    }
+
+    mutating func pass(_ request: PassedRequest, to guest: GuestLink, _ passing: PassedCommands) {
+        if request.serial == 0 { request.serial = passing.nextSerial() }
+        if let group = request.group {
+            if passing.mayMissWrites(in: group, on: guest.node) { request.catchesUp = true }
+            passing.note(group, on: guest.node, writes: request.writes)
+        }
+        if request.catchesUp { guest.preface.append(GuestTalk.catchUp) }
+        let count = guest.preface.count + request.count
+        guest.sent.append(
+            .init(request: request, before: count - 1 - request.trailing, left: count))
+        passing.sentCount += 1
+        guard let flow = guest.flow else { return }
+        for command in guest.preface { send(command, on: flow) }
+        guest.preface = []
+        send(request.bytes, on: flow)
+    }
+
+    // MARK: Receiving
+
+    private mutating func take(_ event: FlowEvent, from guest: GuestLink, _ passing: PassedCommands)
+    {
+        switch event {
+        case .room: break
+        case .ended(let end): drop(guest, passing, mayHaveRun: end != .refused)
+        case .message(let bytes, _):
+            guest.replies.feed(bytes)
+            while guest.flow != nil, let reply = guest.replies.next() {
+                guest.held = nil
+                take(reply, from: guest, passing)
+            }
+            if guest.replies.byteCount > ReplyMemory.copiedBytesMax {
+                guest.held = guest.held ?? HeldBytes(countedIn: clientMemory)
+                _ = guest.held?.grow(by: bytes.count, isNeeded: true)
+            }
+        }
+    }
+
+    private mutating func take(_ reply: [UInt8], from guest: GuestLink, _ passing: PassedCommands) {
+        if reply.first == UInt8(ascii: ">") {
+            return passInvalidation(reply, to: transport.line(passing.line))
+        }
+        if reply == GuestTalk.farewell { return drop(guest, passing, mayHaveRun: false) }
+        // An error that answers nothing: the guest is about to close.
+        guard var sent = guest.sent.first else { return drop(guest, passing, mayHaveRun: true) }
+        if reply == GuestTalk.elsewhere || reply == Self.leftReply { sent.isBounced = true }
+        if sent.before == 0 { sent.answer = reply }
+        (sent.before, sent.left) = (sent.before - 1, sent.left - 1)
+        guard sent.left == 0 else { return guest.sent[guest.sent.startIndex] = sent }
+        guest.sent.removeFirst()
+        if guest.sent.isEmpty { guest.sent = [] }
+        if sent.isBounced {
+            if !guest.preface.contains(GuestTalk.resume) { guest.preface.append(GuestTalk.resume) }
+            bounce(sent.request, from: guest, passing)
+        } else {
+            if sent.request.writes { guest.hasWritten = true }
+            sent.request.finish(&self, sent.answer)
+        }
+        countAnswers(1, passing)
+    }
+
+    /// Ends a guest, and all that it has not answered.
+    private mutating func drop(_ guest: GuestLink, _ passing: PassedCommands, mayHaveRun: Bool) {
+        let unanswered = guest.sent.map(\.request)
+        guest.sent = []
+        forget(guest, passing)
+        for request in unanswered {
+            if request.writes, mayHaveRun {
+                request.finish(&self, Self.unconfirmedReply)
+            } else {
+                bounce(request, from: guest, passing)
+            }
+        }
+        if !unanswered.isEmpty { countAnswers(unanswered.count, passing) }
+    }
+
+    private mutating func forget(_ guest: GuestLink, _ passing: PassedCommands) {
+        if let flow = guest.flow.take() { close(flow) }
+        passing.guests.removeAll { $0 === guest }
+        // Nobody can confirm the guest's writes any more, nor tell when what it has read changes.
+        if guest.hasWritten { passing.receiptsMax = 0 }
+        if guest.settings.tracking != .off, !passing.isOver {
+            passInvalidation(nil, to: transport.line(passing.line))
+        }
+    }
+
+    // MARK: Sending again
+
+    private mutating func bounce(
+        _ request: PassedRequest, from guest: GuestLink, _ passing: PassedCommands
+    ) {
+        guard request.group != nil else { return request.finish(&self, GuestTalk.elsewhere) }
+        if request.isWatched {
+            return request.finish(&self, RESPText.nullArray(version: guest.settings.version))
+        }
+        // A blocked command may have waited for hours between two moves.
+        let isAnew = request.blocks && turn.nowMs - request.lastBounceMs > Self.bouncingMsMax
+        if isAnew || request.attempts == 0 { request.firstBounceMs = turn.nowMs }
+        request.lastBounceMs = turn.nowMs
+        request.attempts += 1
+        request.settings = guest.settings
+        passing.bounced.append(request)
+    }
+
+    private mutating func countAnswers(_ count: Int, _ passing: PassedCommands) {
+        passing.sentCount -= count
+        guard passing.sentCount == 0 else { return }
+        if passing.bounced.isEmpty { return continuePassing(passing) }
+        after(ms: Self.bouncePauseMs) { $0.passAgain(passing) }
+    }
+
+    private mutating func passAgain(_ passing: PassedCommands) {
+        let requests = passing.bounced.sorted { $0.serial < $1.serial }
+        passing.bounced = []
+        for request in requests {
+            guard let group = request.group, let settings = request.settings,
+                let node = holder(of: group, attempts: request.attempts)
+            else {
+                request.finish(&self, RESPText.error(Self.holdersDown))
+                continue
+            }
+            if passing.isOver || turn.nowMs - request.firstBounceMs > Self.bouncingMsMax {
+                request.finish(&self, RESPText.error(Self.noAnswer))
+                continue
+            }
+            pass(request, to: guestLink(on: node, settings, passing, shard: group), passing)
+        }
+        continuePassing(passing)
+    }
+
+    private mutating func continuePassing(_ passing: PassedCommands) {
+        guard passing.isAwaited, passing.isIdle, !passing.isOver else { return }
+        passing.isAwaited = false
+        let line = transport.line(passing.line)
+        line.flags.remove(.awaitsHome)
+        if line.state == .open { makeRunnable(line) }
+    }
+}

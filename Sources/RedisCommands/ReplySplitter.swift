@@ -1,0 +1,52 @@
+/// Cuts the output of another node into whole replies, and decodes none of them. It trusts its
+/// input: a line that begins with an unknown byte counts as one value.
+public struct ReplySplitter {
+    private var bytes: [UInt8] = []
+    /// Where the next reply begins, and where its next value does.
+    private var start = 0
+    private var at = 0
+    private var valuesLeft = 1
+
+    public init() {}
+
+    public var byteCount: Int { bytes.count }
+
+    public mutating func feed(_ more: [UInt8]) {
+        bytes.removeFirst(start)
+        (start, at) = (0, at - start)
+        bytes += more
+    }
+
+    public mutating func next() -> [UInt8]? {
+        while valuesLeft > 0 {
+            guard at < bytes.count, let end = bytes[at...].firstIndex(of: 0x0A) else { return nil }
+            var next = end + 1
+            switch bytes[at] {
+            case UInt8(ascii: "$"), UInt8(ascii: "="), UInt8(ascii: "!"):
+                if let length = length(before: end) { next += length + 2 }
+            case UInt8(ascii: "*"), UInt8(ascii: "~"), UInt8(ascii: ">"):
+                valuesLeft += length(before: end) ?? 0
+            case UInt8(ascii: "%"): valuesLeft += 2 * (length(before: end) ?? 0)
+            case UInt8(ascii: "|"): valuesLeft += 2 * (length(before: end) ?? 0) + 1
+            default: break
+            }
+            at = next
+            valuesLeft -= 1
+        }
+        guard at <= bytes.count else { return nil }
+        let reply = start == 0 && at == bytes.count ? bytes : Array(bytes[start..<at])
+        (start, valuesLeft) = (at, 1)
+        if at == bytes.count { (bytes, start, at) = ([], 0, 0) }
+        return reply
+    }
+
+    /// The number in the current line; nil for a null.
+    private func length(before end: Int) -> Int? {
+        var length = 0
+        for digit in bytes[at..<end].dropFirst().dropLast() {
+            guard digit &- 0x30 < 10, length < 1 << 40 else { return nil }
+            length = 10 * length + Int(digit - 0x30)
+        }
+        return length
+    }
+}

@@ -1,0 +1,45 @@
+import Testing
+
+@testable import RedisCommands
+
+@Suite("Replies and cursors of other nodes") struct PassedRepliesTests {
+    static let replies = [
+        "+OK\r\n", "-ERR no\r\n", "$-1\r\n", "$0\r\n\r\n", "$6\r\n\r\n*1\r\n\r\n", "*-1\r\n",
+        "*0\r\n", "*2\r\n*1\r\n:1\r\n$1\r\na\r\n", "%1\r\n+a\r\n~1\r\n_\r\n", "=5\r\ntxt:a\r\n",
+        "|1\r\n+a\r\n+b\r\n,1.5\r\n", ">2\r\n+invalidate\r\n_\r\n", "@elsewhere\r\n",
+    ].map { Array($0.utf8) }
+
+    @Test func `replies come out whole however they are cut`() {
+        let bytes = Array(Self.replies.joined())
+        for size in 1...bytes.count {
+            var (splitter, found) = (ReplySplitter(), [[UInt8]]())
+            for start in stride(from: 0, to: bytes.count, by: size) {
+                splitter.feed(Array(bytes[start...].prefix(size)))
+                while let reply = splitter.next() { found.append(reply) }
+            }
+            #expect(found == Self.replies)
+            #expect(splitter.byteCount == 0)
+        }
+    }
+
+    private func cursor(_ number: UInt64, _ leaders: [UInt8]) throws -> SpreadCursor {
+        let read = unsafe Array("\(number)".utf8).withUnsafeBytes {
+            unsafe SpreadCursor($0, leaders: leaders)
+        }
+        return try #require(read)
+    }
+
+    @Test func `a scan visits each node, and starts again when a group has moved`() throws {
+        let leaders: [UInt8] = [7, 2, 7, 255]
+        var scan = try cursor(0, leaders)
+        for node: UInt8 in [2, 7, 255] {
+            #expect(scan.node == node && scan.inner == 0)
+            scan.advance(to: 1 << 34 - 1, leaders: leaders)
+            #expect(try cursor(scan.number, leaders) == scan)
+            let again = try cursor(scan.number, [7, 2, 2, 255])
+            #expect(again.node == 2 && again.inner == 0)
+            scan.advance(to: 0, leaders: leaders)
+        }
+        #expect(scan.number == 0)
+    }
+}
