@@ -190,7 +190,7 @@ extension Shard {
         switch form {
         case .usageByDay: .days
         case .usageTotals: .totals
-        case .usageByHour, .record, .value, .place, .log: .hours
+        case .usageByHour, .record, .value, .place, .log, .total: .hours
         }
     }
 }
