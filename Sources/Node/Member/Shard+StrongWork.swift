@@ -146,7 +146,7 @@ extension Shard {
         // A member that missed the change would go on with eventual writes.
         let absent = Outcome.error(
             .serviceUnavailable,
-            "A table's consistency changes only while all members are there: nothing was changed")
+            "This rule of a table changes only while all members are there: nothing was changed")
         let isWaiting = afterAgreement { shard, isAgreed in
             guard isAgreed, shard.clusterNodes.allSatisfy(\.isAlive) else {
                 return step(&shard, absent)
@@ -164,7 +164,7 @@ extension Shard {
         holdHome()
         let finish = { (shard: inout Shard, count: Int?) in
             let full = Outcome.error(
-                .conflict, "A table's consistency changes only while the table is empty")
+                .conflict, "Only an empty table can change its consistency or stop being spread")
             step(&shard, count == 0 ? nil : full)
             shard.releaseHome()
         }
