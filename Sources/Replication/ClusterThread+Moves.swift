@@ -1,4 +1,5 @@
 import Cluster
+import Engine
 import Keyspace
 import Machine
 import Options
@@ -141,6 +142,8 @@ extension ClusterThread {
         (moves.announced[me], moves.reports[me]) = ((zone, nowMs), report)
         moves.reportDueMs = nowMs + (report == nil ? Self.announceEveryMs : settings.heartbeatMs)
         for origin in others { send(.standing(zone: zone, report), to: origin) }
+        // The trial engine of a joining node listens here, where no batch goes under a map.
+        if replica?.map != nil { link?.publish("l.\(me)", []) }
     }
 
     func noteStanding(of origin: Origin, zone: String, _ report: Report?) {
