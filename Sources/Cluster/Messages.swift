@@ -200,12 +200,6 @@ public protocol Records {
     mutating func keep(_ holdings: Holdings)
 }
 
-/// For records that never get a map.
-extension Records {
-    public func group(of entry: Entry, under map: Placement) -> Int? { nil }
-    public mutating func keep(_ holdings: Holdings) {}
-}
-
 /// Actions for the host to carry out, in order.
 public enum Output: Sendable {
     /// Sends the batch to all members, with no delivery guarantee.

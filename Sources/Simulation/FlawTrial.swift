@@ -7,9 +7,11 @@ extension Flaw {
         let flaw = isPlanted ? self : nil
         switch self {
         case .pointerMovesEarly, .gapIgnored, .lostTailIgnored, .tombstonesDropEarly, .stampsReused,
-            .oldCopyMerged, .mergedByArrival, .spliceUnconfirmed, .maskUnchecked, .gainWithoutCover,
-            .readyBeforeSync, .leftoversKept, .tombstonesDropInCopy, .sweptAboveHorizon:
+            .oldCopyMerged, .mergedByArrival, .spliceUnconfirmed:
             _ = try EventualTrial.run(seed: seed, flaw: flaw)
+        case .maskUnchecked, .gainWithoutCover, .readyBeforeSync, .leftoversKept,
+            .tombstonesDropInCopy, .sweptAboveHorizon:
+            _ = try SpreadTrial.run(seed: seed, flaw: flaw)
         case .answeredEarly, .readsOwnState, .unknownTakenForRefused, .ownMessageNotKnown,
             .trimmedUnsynced:
             _ = try StrongTrial.run(seed: seed, flaw: flaw)

@@ -48,6 +48,9 @@ struct SimulatedRecords: Records {
     }
     mutating func dropCursor(of origin: Origin) { items.append(.left(origin)) }
     mutating func keepRelay(_ isOwed: Bool) { items.append(.relay(isOwed)) }
+    // These nodes never get a map.
+    func group(of entry: Entry, under map: Placement) -> Int? { nil }
+    func keep(_ holdings: Holdings) {}
     mutating func keepNew() { items.append(.new) }
     mutating func keepJoined(complete: Stamp) { items.append(.joined(complete)) }
     mutating func keepStored(_ mark: Mark, sequence: UInt64) {
@@ -158,7 +161,7 @@ extension Entry {
         return splice
     }
 
-    fileprivate var base: Stamp {
+    var base: Stamp {
         var from = Unpacker(value)
         return from.takeStamp()
     }

@@ -13,6 +13,8 @@ private struct NoRecords: Records {
     func keepJoined(complete: Stamp) {}
     func keepStored(_ mark: Mark, sequence: UInt64) {}
     func dropTombstones(upTo stamp: Stamp) {}
+    func group(of entry: Entry, under map: Placement) -> Int? { nil }
+    func keep(_ holdings: Holdings) {}
 }
 
 @Suite("Eventual tables on several nodes") struct EventualTests {

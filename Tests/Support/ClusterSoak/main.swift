@@ -4,8 +4,8 @@ import Simulation
 
 /// `cluster-soak [SEEDS] [FIRST] [FLAW]`: simulated storms over a cluster. A seed that finds something
 /// is printed with the command that replays it, and the exit status is 1. With the name of a flaw, or
-/// `flaws` for all, a rule is left out, and the first seed that notices is printed. With `home`, only
-/// the storms over the home run.
+/// `flaws` for all, a rule is left out, and the first seed that notices is printed. With `home` or
+/// `spread`, only the storms over the home or over moving groups run.
 let arguments = Array(CommandLine.arguments.dropFirst())
 let seeds = arguments.first.flatMap { UInt64($0) } ?? 100_000
 let first = arguments.dropFirst().first.flatMap { UInt64($0) } ?? 0
@@ -20,7 +20,7 @@ func firstFinding(_ flaw: Flaw) -> Finding? {
     return nil
 }
 
-if let named, named != "home" {
+if let named, named != "home", named != "spread" {
     let flaws = named == "flaws" ? Flaw.allCases : Flaw(rawValue: named).map { [$0] } ?? []
     var missed = flaws.isEmpty
     for flaw in flaws {
@@ -36,10 +36,15 @@ var strong = StrongTrial.Counts()
 var home = HomeTrial.Counts()
 let tell: ((String) -> Void)? = seeds == 1 ? { print($0) } : nil
 var passed = PassTrial.Counts()
+var spread = SpreadTrial.Counts()
 var found = 0
 for seed in first..<first + seeds {
     do throws(Finding) {
-        // A storm over the home takes far longer than the others.
+        // Storms over moving groups and over the home take far longer than the others.
+        if named == "spread" || named == nil && (seeds == 1 || seed % 23 == 0) {
+            spread.add(try SpreadTrial.run(seed: seed, tell: tell))
+        }
+        if named == "spread" { continue }
         if named != nil || seeds == 1 || seed % 20 == 0 {
             home.add(try HomeTrial.run(seed: seed, tell: tell))
         }
@@ -59,5 +64,5 @@ for seed in first..<first + seeds {
     }
 }
 print("\(seeds) seeds, \(found) findings\neventual: \(counts)\nstrong: \(strong)\nhome: \(home)")
-print("passed: \(passed)")
+print("passed: \(passed)\nspread: \(spread)")
 exit(found == 0 ? 0 : 1)

@@ -1,0 +1,159 @@
+import Cluster
+import Testing
+
+/// Members that do at once what each map says.
+private struct Obedient {
+    var planner: Planner
+    var map: Placement?
+    /// How many times a member was told to copy a group.
+    var copies = 0
+
+    init(members: Int, replicas: Int, zones: Int = 1) {
+        planner = Planner(replicas: replicas)
+        for origin in 1...members { add(Origin(origin), zone: "\(origin % zones)") }
+        settle()
+    }
+
+    mutating func add(_ origin: Origin, zone: String = "0") {
+        planner.members[origin] = Planner.Member(
+            state: .living, zone: zone,
+            report: Report(number: map?.number ?? 0, whole: map == nil ? .all : []))
+    }
+
+    mutating func settle() {
+        copies = 0
+        for _ in 0..<200 {
+            guard let next = planner.step(map) else { return }
+            for (origin, member) in planner.members where member.state == .living {
+                let kept = next.kept(by: origin)
+                copies += kept.subtracting(map?.kept(by: origin) ?? .all).count
+                planner.members[origin]?.report = Report(number: next.number, whole: kept)
+            }
+            map = next
+        }
+        Issue.record("the planner never rests")
+    }
+
+    var living: [Origin] { planner.members.filter { $1.state == .living }.keys.sorted() }
+    var loads: [Int] { living.map { map!.served(by: $0).count } }
+    var isEven: Bool { map!.moving == 0 && loads.max()! - loads.min()! <= 1 }
+}
+
+@Suite("The planner of the map") struct PlannerTests {
+    @Test func `makes no map while every member is to hold everything`() {
+        #expect(Obedient(members: 3, replicas: 3).map == nil)
+    }
+
+    @Test(arguments: [4, 6, 12])
+    func `spreads a full cluster evenly, also over shards, and copies nothing`(members: Int) throws
+    {
+        let cluster = Obedient(members: members, replicas: 3)
+        let map = try #require(cluster.map)
+        #expect(cluster.isEven && cluster.copies == 0)
+        #expect(map.groups.allSatisfy { $0.roles.count == 3 && $0.roles[$0.primary] == .holds })
+        let primaries = cluster.living.map { origin in map.groups.count { $0.primary == origin } }
+        #expect(primaries.max()! - primaries.min()! <= 2)
+        for origin in cluster.living {
+            for shards in [2, 4, 8] {
+                let counts = (0..<shards).map { shard in
+                    map.served(by: origin).count { $0 % shards == shard }
+                }
+                #expect(counts.max()! - counts.min()! <= 2)
+            }
+        }
+    }
+
+    @Test(arguments: [4, 5, 6, 11])
+    func `moves only a member's share when it joins, and when another is forgotten`(members: Int) {
+        var cluster = Obedient(members: members, replicas: 3)
+        cluster.add(100)
+        cluster.settle()
+        #expect(cluster.isEven && cluster.copies == cluster.map!.served(by: 100).count)
+        for gone in cluster.living {
+            var rest = cluster
+            rest.planner.members[gone] = nil
+            rest.settle()
+            #expect(rest.isEven && rest.copies * 100 <= cluster.map!.served(by: gone).count * 105)
+        }
+    }
+
+    @Test func `takes a silent member's primaries at once, and its groups when it is lost`() {
+        var cluster = Obedient(members: 6, replicas: 3)
+        cluster.planner.members[2]?.state = .silent
+        cluster.settle()
+        #expect(cluster.copies == 0 && !cluster.map!.groups.contains { $0.primary == 2 })
+        cluster.planner.members[2]?.state = .lost
+        cluster.settle()
+        #expect(cluster.isEven && cluster.map!.kept(by: 2).isEmpty)
+    }
+
+    @Test func `never gives away a group whose holders are all dead, until they are forgotten`() {
+        var cluster = Obedient(members: 6, replicas: 2)
+        let dead = cluster.map!.holders(of: 0)
+        for origin in dead { cluster.planner.members[origin]?.state = .lost }
+        cluster.settle()
+        #expect(Set(cluster.map!.groups[0].roles.keys) == Set(dead))
+        cluster.planner.members[dead[0]] = nil
+        cluster.settle()
+        #expect(cluster.map!.orphans(without: dead[1]).has(0))
+        cluster.planner.members[dead[1]] = nil
+        cluster.settle()
+        #expect(cluster.isEven && cluster.map!.holders(of: 0).count == 2)
+    }
+
+    @Test func `keeps a holder until its successor reports the group`() throws {
+        var cluster = Obedient(members: 4, replicas: 3)
+        cluster.add(5)
+        let map = try #require(cluster.planner.step(cluster.map))
+        for origin in cluster.living {
+            cluster.planner.members[origin]?.report?.number = map.number
+        }
+        #expect(map.moving > 0 && cluster.planner.step(map) == nil)
+    }
+
+    @Test func `shares by weight, and empties a member of weight 0`() {
+        var cluster = Obedient(members: 6, replicas: 2)
+        cluster.planner.weights = [1: 0, 2: 200]
+        cluster.settle()
+        #expect(cluster.loads[0] == 0 && abs(cluster.loads[1] - 2 * cluster.loads[2]) <= 2)
+    }
+
+    @Test func `gives nothing to a full member`() {
+        var cluster = Obedient(members: 4, replicas: 3)
+        cluster.add(5)
+        cluster.planner.members[5]?.report?.isFull = true
+        #expect(cluster.planner.step(cluster.map) == nil)
+    }
+
+    @Test func `puts the copies of a group into different zones`() {
+        var cluster = Obedient(members: 6, replicas: 3, zones: 3)
+        cluster.add(7, zone: "1")
+        cluster.settle()
+        #expect(cluster.map!.groups.allSatisfy { Set($0.roles.keys.map { $0 % 3 }).count == 3 })
+        #expect(cluster.map!.served(by: 7).count >= 42)
+    }
+
+    @Test func `stops spreading a table only if it is empty and no member has an old record`() {
+        var cluster = Obedient(members: 4, replicas: 2)
+        let table = Array("jobs".utf8)
+        cluster.planner.exceptions = [table]
+        #expect(cluster.planner.step(cluster.map) == nil)
+        cluster.planner.emptyTables = cluster.planner.tablesToGather(cluster.map)
+        cluster.planner.members[3]?.report?.isSwept = false
+        #expect(cluster.planner.step(cluster.map) == nil)
+        cluster.planner.members[3]?.report?.isSwept = true
+        #expect(cluster.planner.step(cluster.map)?.exceptions == [table])
+    }
+
+    @Test func `a map arrives as it was sent, and one that was cut is none`() throws {
+        var cluster = Obedient(members: 4, replicas: 2)
+        cluster.planner.weights = [2: 50]
+        cluster.planner.exceptions = [Array("default".utf8)]
+        let map = try #require(cluster.planner.step(cluster.map))
+        let packed = map.packed
+        #expect(Placement(packed: packed) == map)
+        for count in stride(from: 0, to: packed.count, by: 97) {
+            #expect(Placement(packed: Array(packed[..<count])) == nil)
+        }
+    }
+}
