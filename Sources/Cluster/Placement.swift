@@ -104,6 +104,14 @@ public struct Placement: Equatable, Sendable {
 
     /// How many groups are on their way to or from a member.
     public var moving: Int { groups.count { $0.roles.values.contains { $0 != .holds } } }
+
+    /// Like `moving`, with the groups that are between two steps.
+    public var unsettled: Int {
+        groups.count { group in
+            group.roles.values.contains { $0 != .holds }
+                || !group.wanted.isEmpty && group.sources != group.wanted
+        }
+    }
 }
 
 /// One node's view of the map.

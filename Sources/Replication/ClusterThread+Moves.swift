@@ -122,7 +122,8 @@ extension ClusterThread {
         exchange.sendAll(.placement(share))
         guard map.number != before?.map.number else { return }
         log.info(
-            "map", ("number", Int(map.number)), ("held", share.served.count), ("moving", map.moving)
+            "map", ("number", Int(map.number)), ("held", share.served.count),
+            ("moving", map.unsettled)
         )
     }
 

@@ -167,7 +167,7 @@ struct MetricsText {
             UInt64(share?.served.count ?? Slot.groups))
         gauge(
             "needletail_cluster_groups_moving", "Groups on their way to or from a node.",
-            UInt64(share?.map.moving ?? 0))
+            UInt64(share?.map.unsettled ?? 0))
         gauge(
             "needletail_cluster_groups_short_of_copies",
             "Groups with fewer living holders than --replicas.",

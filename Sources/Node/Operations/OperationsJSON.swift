@@ -115,7 +115,7 @@ struct OperationsJSON {
             if isMe, let share = cluster.share {
                 text +=
                     ",\"map\":{\"number\":\(share.map.number),\"replicas\":\(share.map.replicas)"
-                text += ",\"moving\":\(share.map.moving),\"unreachable\":\(share.orphans.count)}"
+                text += ",\"moving\":\(share.map.unsettled),\"unreachable\":\(share.orphans.count)}"
             }
             if isMe {
                 text += ",\"shards\":\(snapshot.shards.count)"
@@ -146,7 +146,7 @@ struct OperationsJSON {
             if gains.isEmpty, leaves.isEmpty { return nil }
             return "{\"group\":\(number),\"gains\":\(list(gains)),\"leaves\":\(list(leaves))}"
         }
-        return "{\"number\":\(map.number),\"replicas\":\(map.replicas),\"moving\":\(map.moving)"
+        return "{\"number\":\(map.number),\"replicas\":\(map.replicas),\"moving\":\(map.unsettled)"
             + ",\"groups\":[\(groups.joined(separator: ","))]"
             + ",\"moves\":[\(moves.joined(separator: ","))]}"
     }
