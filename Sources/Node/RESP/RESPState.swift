@@ -63,6 +63,8 @@ import Wire
     var invalidated = InvalidatedKeys()
     /// Guests that wait until this node has the writes of all others.
     var catchUps: [(inout Shard, Bool) -> Void] = []
+    /// How many DBSIZE and FLUSHDB are going through spread tables.
+    var tableWalks = 0
     /// The groups that have just got a new primary.
     var settling: (groups: GroupSet, untilMs: UInt64) = ([], 0)
 

@@ -13,8 +13,8 @@ extension Shard {
     /// A bounced request is sent again after a pause, in which a new map can reach all nodes.
     static var bouncePauseMs: UInt64 { 20 }
     static var bouncingMsMax: UInt64 { 5000 }
-    /// A connection keeps this many guests for tables that it has selected before.
-    private static var spareGuestsMax: Int { 32 }
+    /// A connection keeps this many guests on a node for tables that it has selected before.
+    private static var spareGuestsMax: Int { 2 }
 
     static var noAnswer: StaticString { "TRYAGAIN No node that holds this key takes the command" }
     /// Client libraries repeat a command after CLUSTERDOWN and TRYAGAIN, but not after this.
@@ -108,7 +108,7 @@ extension Shard {
         if let known = passing.guests.first(where: { $0.node == node && $0.settings == settings }) {
             return known
         }
-        let spare = passing.guests.filter { $0.settings != settings && $0.sent.isEmpty }
+        let spare = passing.guests.filter { $0.node == node && $0.sent.isEmpty }
         for (number, old) in spare.reversed().enumerated()
         where number >= Self.spareGuestsMax || old.settings.asker != settings.asker {
             forget(old, passing)

@@ -281,7 +281,8 @@ extension Shard {
     {
         let guests = passing.guests.filter(\.hasWritten)
         guard !guests.isEmpty, passing.receiptsMax == nil,
-            let wanted = unsafe RESPNumber.integer(words[1])
+            let wanted = unsafe RESPNumber.integer(words[1]),
+            unsafe RESPNumber.integer(words[2]) ?? -1 >= 0, unsafe !resp.pointee.mutes
         else { return nil }
         for guest in guests {
             let request = PassedRequest()

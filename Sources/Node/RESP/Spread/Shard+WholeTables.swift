@@ -12,6 +12,7 @@ extension Shard {
     /// A SCAN goes on to the next node while it has fewer keys, because programs expect all keys of
     /// a small database at once.
     private static var scannedKeysMin: Int { 1024 }
+    private static var tableWalksMax: Int { 64 }
 
     /// A command that is on its way to the nodes.
     private struct Survey {
@@ -171,9 +172,15 @@ extension Shard {
         guard unsafe store.reading(context.table, context.asker).admits(prefix: everyKey) else {
             return refuseCommand(RedisError.noPermission)
         }
+        // A walk goes on after its client has left, so connections do not bound their number.
+        guard unsafe resp.pointee.tableWalks < Self.tableWalksMax else {
+            return refuseCommand(Self.busy)
+        }
         guard let answer = awaitPassedReply(line, holdsLine: true) else { return .isAnswered }
         countCommand(facts)
+        unsafe resp.pointee.tableWalks += 1
         let finish = { (shard: inout Shard, parts: [PrefixTally]) in
+            unsafe shard.resp.pointee.tableWalks -= 1
             let tally = PrefixTally(joining: parts)
             if let failure = tally.failure {
                 return answer(&shard, RESPText.error("ERR \(failure.sentence)"))
