@@ -81,7 +81,7 @@ extension Shard {
 
     private mutating func refusal(ofHold status: Reply.Status) -> Outcome {
         switch status {
-        case .notOwner: .error(.forbidden, "Another user owns this record")
+        case .notOwner: .error(.unauthorized, Self.notOwner)
         case .outOfMemory: .outOfMemory
         case .overQuota: .error(.insufficientStorage, "The record would exceed its owner's quota")
         default: .error(.serviceUnavailable, "The node can't write the held record now: try again")

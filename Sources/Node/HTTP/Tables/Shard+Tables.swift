@@ -301,7 +301,7 @@ extension Shard {
         return .error(.forbidden, Store.mayNotRead(rules, work.asker))
     }
 
-    private static var notOwner: StaticString {
+    static var notOwner: StaticString {
         "Another user owns this record: only its owner and the admin may change it"
     }
 
