@@ -23,7 +23,7 @@ from node import ADMIN, Node, name_of, report
 
 import cluster.nodes
 import harness.node
-from harness import ftp, until
+from harness import ftp, spread, until
 from harness.http1 import Link
 from harness.ports import free_port
 from harness.resp import Redis
@@ -584,6 +584,21 @@ async def the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(
         shutil.rmtree(folder, ignore_errors=True)
 
 
+async def the_admin_sees_each_nodes_groups_and_those_that_move(browser, _):
+    with tempfile.TemporaryDirectory() as folder, await asyncio.to_thread(
+            spread.Spread, os.environ["NEEDLETAIL_BINARY"], folder, 4, "--engine", str(ENGINE)) as members:
+        async with as_admin(browser, members.nodes[0], "cluster", spread.ADMIN, refusals=[503]) as console:
+            await console.sees("2 of them hold each record of a spread table.")
+            await console.sees("No group is moving.")
+            await console.until("document.querySelectorAll('.groups rect').length === 256")
+            await console.shoot("map")
+            members.nodes[3].kill()
+            await console.sees("node4 has been silent for", "h1")
+            await asyncio.to_thread(members.nodes[0].command, "CLUSTER", "RESHARD")
+            await console.sees("Orange is on the move")
+            await console.page.shoot("console-map-moving")
+
+
 async def the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_command(browser, node):
     async with visit(browser, node, "/docs") as console:
         await console.sees("Build an app")
@@ -668,6 +683,7 @@ TESTS = [
     the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart,
     with_an_operations_listener_the_console_works_there_and_says_so_on_the_main_one,
     the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed,
+    the_admin_sees_each_nodes_groups_and_those_that_move,
     the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_command,
 ]
 MEASUREMENTS = [
@@ -683,7 +699,7 @@ async def main(arguments):
         for test in TESTS if words == arguments else MEASUREMENTS:
             if words and not any(word in test.__name__ for word in words):
                 continue
-            if "another_node" in test.__name__ and not ENGINE.exists():
+            if ("another_node" in test.__name__ or "groups" in test.__name__) and not ENGINE.exists():
                 print(f"skipped {name_of(test)}: ./dev engine fetches the engine")
                 continue
             node = Node()
