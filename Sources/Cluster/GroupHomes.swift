@@ -76,6 +76,7 @@ public struct GroupHomes: Sendable {
             leases = Array(repeating: lease, count: new.groups.count)
         }
         if map?.exceptions != new.exceptions { taken.assume(marks, at: stamp) }
+        let before = whole
         whole = []
         for group in new.groups.indices where new.hasAll(of: group, me) {
             whole.insert(group: group)
@@ -85,6 +86,7 @@ public struct GroupHomes: Sendable {
         if behind?.number ?? 0 <= new.number { behind = nil }
         (next.notes, visited, restUntilMs) = ([:], [], now)
         for group in leases.indices { leases[group].startAnew(at: now) }
+        for group in whole.subtracting(before) { leases[group].recover() }
     }
 
     /// The time until which the shards may act as a group's home; nil: they may not.

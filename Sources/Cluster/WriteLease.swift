@@ -163,6 +163,10 @@ public struct WriteLease: Sendable {
         doubt(at: now)
     }
 
+    /// Call when this node has got all records. It refused writes only because it lacked them, and
+    /// the next tick finds any other reason.
+    mutating func recover() { block = nil }
+
     // MARK: Notes
 
     /// Handles a note about the home, and returns the answer if it is due at once.
