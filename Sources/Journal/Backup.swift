@@ -215,7 +215,8 @@ public struct BackupReader {
     /// Takes the next bytes. Fewer than `wantedBytes` mean that the input has ended.
     public mutating func take(_ bytes: [UInt8]) throws(Fault) -> Piece? {
         var taker = ByteTaker(bytes)
-        if case .header = stage, !taker.take(Layout.magic) {
+        let isCutInPart = part != nil && bytes.count < wantedBytes
+        if case .header = stage, !isCutInPart, !taker.take(Layout.magic) {
             if part != nil { throw damage(at: offset) }
             throw Fault(offset: 0, what: "this is not a backup of Needletail")
         }
