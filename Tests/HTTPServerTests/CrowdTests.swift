@@ -26,7 +26,7 @@ import Testing
     func `is answered while hundreds ask for much and read nothing`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--test-routes", "--client-memory", "64MiB"])
         #expect(server.answers)
-        let before = server.figures.residentKiB
+        let before = server.figures.resetPeakKiB()
         let crowd = try (0..<400).map { _ in try server.connect(receiveBuffer: 4096) }
         for client in crowd {
             try client.send("GET /_test/bytes?n=8000000 HTTP/1.1\r\nHost: t\r\n\r\n")

@@ -34,7 +34,7 @@ import Testing
         for key in ["a", "b", "c", "d"] {
             expect(201, try alice.put("/t/key/\(key)", "\"\(Self.long)\""))
         }
-        let before = server.figures.residentKiB
+        let before = server.figures.resetPeakKiB()
         let crowd = try (0..<40).map { _ in try server.connect(receiveBuffer: 4096) }
         for client in crowd { try client.send(request) }
         for client in crowd { #expect(try client.hears(), "\(about)") }

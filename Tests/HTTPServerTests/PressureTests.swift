@@ -12,7 +12,7 @@ import Testing
     func `who asks for much and never reads costs little`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--test-routes"])
         #expect(server.answers)
-        let before = server.figures.residentKiB
+        let before = server.figures.resetPeakKiB()
         let requests = [UInt8](
             String(
                 repeating: "GET /_test/bytes?n=100000 HTTP/1.1\r\nHost: t\r\n\r\n", count: 500
@@ -67,7 +67,7 @@ import Testing
         let size = isSoak ? 1 << 30 : 64 << 20
         let server = try Server.start(io: io, ["--test-routes"])
         #expect(server.answers)
-        let before = server.figures.residentKiB
+        let before = server.figures.resetPeakKiB()
         let client = try server.connect(receiveBuffer: 1 << 20)
         try client.send("GET /_test/stream?n=\(size) HTTP/1.1\r\nHost: t\r\n\r\n")
         // Nothing is read until the server has filled what lies between, and stopped.
@@ -88,7 +88,7 @@ import Testing
         let server = try Server.start(
             io: io, ["--test-routes", "--body-budget", "4194304", "--max-value", "1048576"])
         #expect(server.answers)
-        let before = server.figures.residentKiB
+        let before = server.figures.resetPeakKiB()
         let head = "POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 1048576\r\n\r\n"
         let almost = [UInt8](repeating: UInt8(ascii: "x"), count: 1_048_575)
         var halfway: [Client] = []

@@ -42,7 +42,7 @@ import Testing
         var added: [Int] = []
         for _ in 0..<5 {
             let quiet = try latencies(alice, forMs: 1000)
-            let before = server.figures.residentKiB
+            let before = server.figures.resetPeakKiB()
             let reader = Listing(try server.connect())
             reader.begin()
             let crowded = try latencies(alice, forMs: 60_000) { !reader.isOver }

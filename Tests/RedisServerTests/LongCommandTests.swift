@@ -322,7 +322,7 @@ import Wire
         let some = try redis.ask("KEYS", "7-*").dropFirst().dropLast().split(separator: " ")
         #expect(Set(some.map { String($0) }) == Set(names.filter { $0.hasPrefix("7-") }))
         #expect(some.count == 3000)
-        let before = server.figures.residentKiB
+        let before = server.figures.resetPeakKiB()
         let callers = try (0..<4).map { _ in try RESPCaller(server) }
         for caller in callers { try caller.say("KEYS", "*") }
         for caller in callers { #expect(RESPCaller.text(try caller.hear()).hasPrefix("-OOM ")) }

@@ -10,6 +10,15 @@ public struct ProcessFigures: Sendable {
     /// The most that was ever resident, in KiB.
     public var residentPeakKiB: Int { number("VmHWM:", in: "/proc/\(pid)/status") ?? 0 }
 
+    /// Resident memory in KiB, from which the peak then starts anew. A login's hash leaves a peak of 32 MiB.
+    public func resetPeakKiB() -> Int {
+        if let file = fopen("/proc/\(pid)/clear_refs", "w") {
+            fputs("5", file)
+            fclose(file)
+        }
+        return residentKiB
+    }
+
     /// Whether it carries a sanitizer, which reserves terabytes of address space and keeps freed
     /// memory: what is resident then says nothing about the server.
     public var isSanitized: Bool {
