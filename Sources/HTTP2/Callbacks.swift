@@ -38,9 +38,7 @@ enum Callbacks {
         guard let frame = unsafe frame, unsafe isRequest(frame) else { return 0 }
         let session = unsafe session(data)
         let id = unsafe frame.pointee.hd.stream_id
-        let stream = UnsafeMutablePointer<StreamState>.allocate(capacity: 1)
-        unsafe stream.initialize(to: StreamState(owner: session, id: id))
-        unsafe session.pointee.add(stream)
+        let stream = unsafe session.pointee.add(StreamState(owner: session, id: id))
         unsafe nghttp2_session_set_stream_user_data(handle, id, stream)
         unsafe session.pointee.request.begin()
         return 0
@@ -179,8 +177,14 @@ enum Callbacks {
         if unsafe stream.pointee.reader.isDone {
             unsafe flags.pointee |= NGHTTP2_DATA_FLAG_EOF.rawValue
         } else if copied == 0 {
+            // Proxies take empty frames for an attack.
             unsafe stream.pointee.isDeferred = true
             return Int(NGHTTP2_ERR_DEFERRED.rawValue)
+        } else if unsafe stream.pointee.pending == nil {
+            // Deferring would keep 160 bytes in nghttp2 for as long as the stream is idle.
+            unsafe stream.pointee.isResting = true
+            unsafe flags.pointee |=
+                NGHTTP2_DATA_FLAG_EOF.rawValue | NGHTTP2_DATA_FLAG_NO_END_STREAM.rawValue
         }
         return copied
     }

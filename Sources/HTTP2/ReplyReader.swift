@@ -11,35 +11,26 @@ struct ReplyReader {
         case rest
     }
 
-    private enum Place {
-        case chunkHead
-        case chunk(UInt64)
-        case chunkEnd(Int)
-        case trailer(isEmpty: Bool)
-        case length(UInt64)
-        case rest
-        case done
+    private enum Place: UInt8 {
+        case chunkHead, chunk, chunkEnd, length, rest, done
+        /// At the start of a trailer's line, and within one.
+        case trailer, trailerField
     }
 
+    /// The bytes left in this place. In a chunk's head, the size that was read so far.
+    private var left: UInt64 = 0
     private var place = Place.done
-    private var chunkBytes: UInt64 = 0
 
-    var isDone: Bool {
-        if case .done = place { return true }
-        return false
-    }
+    var isDone: Bool { place == .done }
 
     /// Whether the body ends only when the sender closes.
-    var goesToTheEnd: Bool {
-        if case .rest = place { return true }
-        return false
-    }
+    var goesToTheEnd: Bool { place == .rest }
 
     mutating func begin(_ body: Body) {
         switch body {
         case .none, .length(0): place = .done
-        case .length(let count): place = .length(count)
-        case .chunks: place = .chunkHead
+        case .length(let count): (place, left) = (.length, count)
+        case .chunks: (place, left) = (.chunkHead, 0)
         case .rest: place = .rest
         }
     }
@@ -52,28 +43,27 @@ struct ReplyReader {
         while start < end {
             switch place {
             case .rest: return end - start
-            case .length(let left): return Int(min(left, UInt64(end - start)))
-            case .chunk(let left): return Int(min(left, UInt64(end - start)))
+            case .length, .chunk: return Int(min(left, UInt64(end - start)))
             case .done: start = end
-            case .chunkEnd(let left):
+            case .chunkEnd:
                 start += 1
-                place = left > 1 ? .chunkEnd(left - 1) : .chunkHead
+                left -= 1
+                if left == 0 { place = .chunkHead }
             case .chunkHead:
                 let byte = unsafe bytes[start]
                 start += 1
                 if let digit = Self.digit(byte) {
-                    chunkBytes = chunkBytes << 4 | UInt64(digit)
+                    left = left << 4 | UInt64(digit)
                 } else if byte == 0x0A {
-                    place = chunkBytes == 0 ? .trailer(isEmpty: true) : .chunk(chunkBytes)
-                    chunkBytes = 0
+                    place = left == 0 ? .trailer : .chunk
                 }
-            case .trailer(let isEmpty):
+            case .trailer, .trailerField:
                 let byte = unsafe bytes[start]
                 start += 1
                 if byte == 0x0A {
-                    place = isEmpty ? .done : .trailer(isEmpty: true)
+                    place = place == .trailer ? .done : .trailer
                 } else if byte != 0x0D {
-                    place = .trailer(isEmpty: false)
+                    place = .trailerField
                 }
             }
         }
@@ -82,13 +72,9 @@ struct ReplyReader {
 
     /// Consumes `count` bytes of the payload.
     mutating func took(_ count: Int) {
-        switch place {
-        case .length(let left):
-            place = left == UInt64(count) ? .done : .length(left - UInt64(count))
-        case .chunk(let left):
-            place = left == UInt64(count) ? .chunkEnd(2) : .chunk(left - UInt64(count))
-        default: break
-        }
+        guard place == .length || place == .chunk else { return }
+        left -= UInt64(count)
+        if left == 0 { (place, left) = place == .length ? (.done, 0) : (.chunkEnd, 2) }
     }
 
     static func digit(_ byte: UInt8) -> UInt8? {

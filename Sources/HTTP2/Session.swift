@@ -20,6 +20,8 @@ import Invariant
         public var streamsMax = 1000
         /// A longer head is cut here, and the HTTP parser then refuses it.
         public var headBytesMax = 16 * 1024
+        /// What `HTTP2Stream.sendHeartbeat` sends.
+        public var heartbeat: StaticString = ""
 
         public init() {}
     }
@@ -28,9 +30,13 @@ import Invariant
     static let streamWindowBytes = 256 * 1024
     static let windowBytes = 1 << 20
 
-    public init(_ limits: Limits) {
+    /// The table that compresses replies' fields. It holds those of a usual reply; a larger one
+    /// fills with old dates.
+    private static let replyTableBytes = 512
+
+    public init(_ limits: Limits, frameBuffer: HTTP2FrameBuffer = HTTP2FrameBuffer()) {
         let made = UnsafeMutablePointer<SessionState>.allocate(capacity: 1)
-        unsafe made.initialize(to: SessionState(limits: limits))
+        unsafe made.initialize(to: SessionState(limits: limits, frameBuffer: frameBuffer))
         unsafe state = unsafe made
         var session: OpaquePointer?
         var options: OpaquePointer?
@@ -38,7 +44,10 @@ import Invariant
         unsafe nghttp2_option_set_no_auto_window_update(options, 1)
         unsafe nghttp2_option_set_no_closed_streams(options, 1)
         unsafe nghttp2_option_set_max_outbound_ack(options, 100)
-        let result = unsafe nghttp2_session_server_new2(&session, Callbacks.shared, made, options)
+        unsafe nghttp2_option_set_max_deflate_dynamic_table_size(options, Self.replyTableBytes)
+        let result = unsafe frameBuffer.lend { allocator in
+            unsafe nghttp2_session_server_new3(&session, Callbacks.shared, made, options, allocator)
+        }
         unsafe nghttp2_option_del(options)
         invariant(result == 0, "out of memory for an HTTP/2 connection")
         unsafe made.pointee.handle = unsafe session.unsafelyUnwrapped
@@ -64,9 +73,31 @@ import Invariant
     /// Ends the session and frees its streams: no event comes for them any more.
     public func free() {
         unsafe nghttp2_session_del(state.pointee.handle)
-        while let stream = unsafe state.pointee.firstStream { unsafe state.pointee.free(stream) }
+        unsafe state.pointee.freeBlocks()
         unsafe state.deinitialize(count: 1)
         unsafe state.deallocate()
+    }
+
+    /// The owner's number for this connection.
+    public var line: UInt32 {
+        get { unsafe state.pointee.line }
+        nonmutating set { unsafe state.pointee.line = newValue }
+    }
+
+    /// When the owner next sends heartbeats; `.max`: no stream needs any.
+    public var heartbeatDueMs: UInt64 {
+        get { unsafe state.pointee.heartbeatDueMs }
+        nonmutating set { unsafe state.pointee.heartbeatDueMs = newValue }
+    }
+
+    /// Visits the streams that have a line and are not closed.
+    public func forEachStream(_ visit: (HTTP2Stream, _ line: UInt32) -> Void) {
+        unsafe SessionState.forEachStream(of: state) { stream in
+            guard unsafe stream.pointee.line != .max, unsafe !stream.pointee.isReleased else {
+                return
+            }
+            unsafe visit(HTTP2Stream(state: stream), stream.pointee.line)
+        }
     }
 
     // MARK: In
@@ -93,27 +124,33 @@ import Invariant
     // MARK: Out
 
     public var hasOutput: Bool {
-        unsafe state.pointee.unwritten > 0 || nghttp2_session_want_write(state.pointee.handle) != 0
+        unsafe !state.pointee.unwritten.isEmpty
+            || nghttp2_session_want_write(state.pointee.handle) != 0
     }
 
     /// Fills `room` with frames and returns the byte count. Call `next` afterwards, because stream
     /// sends may have completed.
     public func write(into room: UnsafeMutableRawBufferPointer) -> Int {
-        var count = 0
-        while count < room.count {
-            if unsafe state.pointee.unwritten == 0 {
-                var frame: UnsafePointer<UInt8>?
-                let made = unsafe nghttp2_session_mem_send(state.pointee.handle, &frame)
-                guard made > 0 else { break }
-                unsafe state.pointee.frame = unsafe frame
-                unsafe state.pointee.unwritten = made
+        var count = unsafe min(state.pointee.unwritten.count, room.count)
+        if count > 0 {
+            unsafe state.pointee.unwritten.prefix(count).withUnsafeBytes {
+                unsafe room.copyMemory(from: $0)
             }
-            let part = unsafe min(state.pointee.unwritten, room.count - count)
-            let frame = unsafe state.pointee.frame.unsafelyUnwrapped
+            let rest = unsafe state.pointee.unwritten.dropFirst(count)
+            unsafe state.pointee.unwritten = rest.isEmpty ? [] : rest
+        }
+        while count < room.count {
+            var start: UnsafePointer<UInt8>?
+            let made = unsafe nghttp2_session_mem_send(state.pointee.handle, &start)
+            guard made > 0, let frame = unsafe start else { break }
+            let part = min(made, room.count - count)
             unsafe memcpy(room.baseAddress.unsafelyUnwrapped + count, frame, part)
-            unsafe state.pointee.frame = unsafe frame + part
-            unsafe state.pointee.unwritten -= part
             count += part
+            if part < made {
+                // Another session may use the frame buffer next.
+                unsafe state.pointee.unwritten = unsafe ArraySlice(
+                    UnsafeBufferPointer(start: frame + part, count: made - part))
+            }
         }
         return count
     }
@@ -152,14 +189,11 @@ import Invariant
     /// input is dropped, because its buffer may have been reused.
     public func end() {
         unsafe state.pointee.dropInput()
-        var next = unsafe state.pointee.firstStream
-        while let stream = unsafe next {
-            unsafe next = unsafe stream.pointee.next
+        unsafe SessionState.forEachStream(of: state) { stream in
             guard unsafe stream.pointee.isAnnounced else {
-                unsafe state.pointee.free(stream)
-                continue
+                return unsafe state.pointee.free(stream)
             }
-            guard unsafe !stream.pointee.isReleased, unsafe !stream.pointee.isGone else { continue }
+            guard unsafe !stream.pointee.isReleased, unsafe !stream.pointee.isGone else { return }
             unsafe stream.pointee.isGone = true
             unsafe state.pointee.events.append(.init(kind: .gone, stream: stream))
         }

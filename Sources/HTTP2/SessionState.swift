@@ -25,9 +25,21 @@ internal import Glibc
     /// expand to kilobytes.
     static let textBytesMax = 64 * 1024
 
+    /// Streams are allocated this many at a time.
+    static let streamsPerBlock = 10
+    /// A session with more streams keeps no buffers between calls. Its streams are mostly idle, or
+    /// else many requests share each allocation.
+    private static let streamsOfBufferedMax = 64
+
     let limits: HTTP2Session.Limits
+    let frameBuffer: HTTP2FrameBuffer
+    var line: UInt32 = 0
+    var heartbeatDueMs = UInt64.max
     var handle: OpaquePointer
-    private(set) var firstStream: UnsafeMutablePointer<StreamState>?
+    private(set) var blocks: [UnsafeMutablePointer<StreamState>] = unsafe []
+    private var freePlaces: [UnsafeMutablePointer<StreamState>] = unsafe []
+    /// The first parts of replies' heads, by stream.
+    var partialHeads: [Int32: [UInt8]] = [:]
     /// The streams announced to the owner, and those whose request head is incomplete.
     private(set) var streamCount = 0
     private(set) var unfinishedCount = 0
@@ -46,8 +58,7 @@ internal import Glibc
     var lines: [nghttp2_nv] = unsafe []
 
     /// The rest of a frame that did not fit into the output buffer.
-    var frame: UnsafePointer<UInt8>?
-    var unwritten = 0
+    var unwritten: ArraySlice<UInt8> = []
 
     private var idleFrames = idleFramesMax
     private var refilledMs: UInt64 = 0
@@ -55,17 +66,46 @@ internal import Glibc
     /// Nothing more is read from the peer.
     var isRefused = false
 
-    init(limits: HTTP2Session.Limits) {
+    init(limits: HTTP2Session.Limits, frameBuffer: HTTP2FrameBuffer) {
         self.limits = limits
+        self.frameBuffer = frameBuffer
         // A placeholder until nghttp2 has created the session.
         unsafe handle = unsafe OpaquePointer(bitPattern: 8).unsafelyUnwrapped
     }
 
-    mutating func add(_ stream: UnsafeMutablePointer<StreamState>) {
-        unsafe stream.pointee.next = unsafe firstStream
-        unsafe firstStream?.pointee.previous = unsafe stream
-        unsafe firstStream = unsafe stream
+    mutating func add(_ stream: StreamState) -> UnsafeMutablePointer<StreamState> {
+        if unsafe freePlaces.isEmpty {
+            let block = UnsafeMutablePointer<StreamState>.allocate(capacity: Self.streamsPerBlock)
+            unsafe block.initialize(
+                repeating: StreamState(owner: stream.owner, id: 0), count: Self.streamsPerBlock)
+            unsafe blocks.append(block)
+            for place in (0..<Self.streamsPerBlock).reversed() {
+                unsafe freePlaces.append(block + place)
+            }
+        }
+        let place = unsafe freePlaces.removeLast()
+        unsafe place.pointee = stream
         unfinishedCount += 1
+        return unsafe place
+    }
+
+    /// Visits the streams. `visit` may use the session, and may free its stream.
+    static func forEachStream(
+        of state: UnsafeMutablePointer<SessionState>,
+        _ visit: (UnsafeMutablePointer<StreamState>) -> Void
+    ) {
+        for index in unsafe state.pointee.blocks.indices {
+            let block = unsafe state.pointee.blocks[index]
+            for place in 0..<streamsPerBlock where unsafe block[place].id != 0 {
+                unsafe visit(block + place)
+            }
+        }
+    }
+
+    mutating func freeBlocks() {
+        for index in unsafe blocks.indices { unsafe blocks[index].deallocate() }
+        unsafe blocks = unsafe []
+        unsafe freePlaces = unsafe []
     }
 
     /// Announces a stream whose request head is complete.
@@ -76,15 +116,10 @@ internal import Glibc
     }
 
     mutating func free(_ stream: UnsafeMutablePointer<StreamState>) {
-        unsafe stream.pointee.next?.pointee.previous = unsafe stream.pointee.previous
-        if let previous = unsafe stream.pointee.previous {
-            unsafe previous.pointee.next = unsafe stream.pointee.next
-        } else {
-            unsafe firstStream = unsafe stream.pointee.next
-        }
         if unsafe stream.pointee.isAnnounced { streamCount -= 1 } else { unfinishedCount -= 1 }
-        unsafe stream.deinitialize(count: 1)
-        unsafe stream.deallocate()
+        if !partialHeads.isEmpty { unsafe partialHeads[stream.pointee.id] = nil }
+        unsafe stream.pointee.id = 0
+        unsafe freePlaces.append(stream)
     }
 
     mutating func refill(_ nowMs: UInt64) {
@@ -146,7 +181,7 @@ internal import Glibc
         if let data = unsafe nghttp2_session_get_stream_user_data(handle, lastStream) {
             let stream = unsafe data.assumingMemoryBound(to: StreamState.self)
             if unsafe stream.pointee.isPaused {
-                unsafe stream.pointee.unconsumed += flow
+                unsafe stream.pointee.unconsumed += UInt32(flow)
                 return
             }
         }
@@ -162,6 +197,13 @@ internal import Glibc
     /// Clears the events. An idle connection keeps no large buffers for them.
     private mutating func forgetEvents() {
         place = 0
+        if streamCount + unfinishedCount == 0, unsafe blocks.count > 1 { freeBlocks() }
+        guard streamCount <= Self.streamsOfBufferedMax else {
+            (events, text, reply) = ([], [], ReplyHead())
+            unsafe lines = unsafe []
+            if unfinishedCount == 0 { request = RequestText() }
+            return
+        }
         events.removeAll(keepingCapacity: events.capacity <= 16)
         text.removeAll(keepingCapacity: text.capacity <= 1024)
     }

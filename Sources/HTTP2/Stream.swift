@@ -12,14 +12,26 @@ import Invariant
         nonmutating set { unsafe state.pointee.line = newValue ?? .max }
     }
 
+    /// The owner's number for the stream's connection.
+    public var carrier: UInt32 { unsafe state.pointee.owner.pointee.line }
+
+    /// Sends the session's `heartbeat` as part of the body, before the bytes of any later `send`.
+    /// No event follows. It is left out while a send is in flight.
+    public func sendHeartbeat() {
+        guard unsafe state.pointee.isResting || state.pointee.isDeferred,
+            unsafe !state.pointee.isGone
+        else { return }
+        unsafe state.pointee.owesHeartbeat = true
+        resumeBody()
+    }
+
     /// Sends text of the reply. Until `.sent`, the bytes must stay valid and no other send may
     /// start.
     public func send(_ bytes: UnsafePointer<UInt8>, count: Int) {
         unsafe invariant(state.pointee.pending == nil, "a stream has one send in flight")
         guard unsafe !state.pointee.isGone, count > 0 else { return }
         unsafe state.pointee.pending = unsafe bytes
-        unsafe state.pointee.pendingStart = 0
-        unsafe state.pointee.pendingEnd = count
+        unsafe state.pointee.pendingCount = UInt32(count)
         if unsafe !state.pointee.hasHead { readHead() }
         resumeBody()
     }
@@ -62,8 +74,8 @@ import Invariant
 
     private var session: OpaquePointer { unsafe state.pointee.owner.pointee.handle }
 
-    private func consume(_ count: Int) {
-        if count > 0 { unsafe nghttp2_session_consume(session, state.pointee.id, count) }
+    private func consume(_ count: UInt32) {
+        if count > 0 { unsafe nghttp2_session_consume(session, state.pointee.id, Int(count)) }
     }
 
     private func reset(_ code: nghttp2_error_code) {
@@ -76,6 +88,13 @@ import Invariant
         if unsafe state.pointee.isDeferred {
             unsafe state.pointee.isDeferred = false
             unsafe nghttp2_session_resume_data(session, state.pointee.id)
+        } else if unsafe state.pointee.isResting {
+            unsafe state.pointee.isResting = false
+            var provider = unsafe nghttp2_data_provider()
+            unsafe provider.read_callback = unsafe Callbacks.readBody
+            let result = unsafe nghttp2_submit_data(
+                session, UInt8(NGHTTP2_FLAG_END_STREAM.rawValue), state.pointee.id, &provider)
+            if result != 0 { reset(NGHTTP2_INTERNAL_ERROR) }
         } else if unsafe !state.pointee.hasBody || state.pointee.reader.isDone {
             // nghttp2 will never read these bytes.
             unsafe StreamState.dropPending(state)
@@ -84,21 +103,22 @@ import Invariant
 
     /// Takes the reply's head from the pending bytes. Earlier sends may have brought part of it.
     private func readHead() {
-        while let bytes = unsafe state.pointee.pending, unsafe !state.pointee.hasHead {
-            let start = unsafe state.pointee.pendingStart
-            let count = unsafe state.pointee.pendingEnd - start
-            let before = unsafe state.pointee.head.count
-            let part = unsafe UnsafeBufferPointer(start: bytes + start, count: count)
-            guard let end = unsafe Self.endOfHead(state.pointee.head, part) else {
-                unsafe state.pointee.head += part
-                unsafe state.pointee.pendingStart = unsafe state.pointee.pendingEnd
-                return
+        let (owner, id) = unsafe (state.pointee.owner, state.pointee.id)
+        while let bytes = unsafe state.pointee.pending, unsafe state.pointee.pendingCount > 0,
+            unsafe !state.pointee.hasHead
+        {
+            var head = unsafe owner.pointee.partialHeads.removeValue(forKey: id) ?? []
+            let part = unsafe UnsafeBufferPointer(
+                start: bytes, count: Int(state.pointee.pendingCount))
+            let end = unsafe Self.endOfHead(head, part)
+            let count = end.map { $0 - head.count } ?? part.count
+            unsafe head += part[..<count]
+            unsafe state.pointee.skipPending(count)
+            if end == nil {
+                unsafe owner.pointee.partialHeads[id] = head
+            } else {
+                submit(&head)
             }
-            unsafe state.pointee.head += part[..<(end - before)]
-            unsafe state.pointee.pendingStart += end - before
-            submitHead()
-            unsafe state.pointee.head = []
-            if unsafe state.pointee.pendingStart == state.pointee.pendingEnd { return }
         }
     }
 
@@ -122,12 +142,12 @@ import Invariant
         return nil
     }
 
-    private func submitHead() {
+    private func submit(_ head: inout [UInt8]) {
         let owner = unsafe state.pointee.owner
         let isToHead = unsafe state.pointee.isToHead
         let isTunnel = unsafe state.pointee.isTunnel
         let id = unsafe state.pointee.id
-        let result = unsafe state.pointee.head.withUnsafeMutableBufferPointer { bytes -> Int32 in
+        let result = unsafe head.withUnsafeMutableBufferPointer { bytes -> Int32 in
             guard unsafe owner.pointee.reply.read(bytes, isToHead: isToHead) else { return -1 }
             var status = unsafe owner.pointee.reply.status
             // In HTTP/2, an upgraded protocol is sent as an ordinary body (RFC 8441, 5).
@@ -184,6 +204,7 @@ import Invariant
     }
 }
 
+/// A node may have a million of these, so the fields are ordered to leave no gaps: 48 bytes.
 @safe struct StreamState {
     /// The HTTP/1.1 framing of the request's body.
     enum Framing {
@@ -191,40 +212,88 @@ import Invariant
     }
 
     let owner: UnsafeMutablePointer<SessionState>
-    let id: Int32
-    var line = UInt32.max
-    var framing = Framing.none
-    var isToHead = false
-    var isTunnel = false
-
-    /// Neighbours in the list of the session's streams.
-    var next: UnsafeMutablePointer<StreamState>?
-    var previous: UnsafeMutablePointer<StreamState>?
-
-    /// The request head is complete, so the stream is reported to the owner.
-    var isAnnounced = false
-    /// nghttp2 has closed the stream.
-    var isGone = false
-    /// The owner has closed the stream.
-    var isReleased = false
-    /// The last frame of the reply has been sent.
-    var isComplete = false
-    var isPaused = false
-    /// nghttp2 has deferred the body until `resumeBody` is called.
-    var isDeferred = false
-    /// Whether the reply's head was submitted, and whether a body follows it.
-    var hasHead = false
-    var hasBody = false
-
-    /// Bytes delivered while paused. Their flow-control credit has not been returned.
-    var unconsumed = 0
-    /// The buffered part of an incomplete reply head.
-    var head: [UInt8] = []
-    var reader = ReplyReader()
     /// The bytes being sent. They belong to the stream's owner.
     var pending: UnsafePointer<UInt8>?
-    var pendingStart = 0
-    var pendingEnd = 0
+    var reader = ReplyReader()
+    var framing = Framing.none
+    private var bits: UInt16 = 0
+    /// 0: this place holds no stream.
+    var id: Int32
+    var line = UInt32.max
+    var pendingCount: UInt32 = 0
+    /// Bytes delivered while paused. Their flow-control credit has not been returned.
+    var unconsumed: UInt32 = 0
+
+    init(owner: UnsafeMutablePointer<SessionState>, id: Int32) {
+        unsafe self.owner = unsafe owner
+        self.id = id
+    }
+
+    var isToHead: Bool {
+        get { self[0] }
+        set { self[0] = newValue }
+    }
+    var isTunnel: Bool {
+        get { self[1] }
+        set { self[1] = newValue }
+    }
+    /// The request head is complete, so the stream is reported to the owner.
+    var isAnnounced: Bool {
+        get { self[2] }
+        set { self[2] = newValue }
+    }
+    /// nghttp2 has closed the stream.
+    var isGone: Bool {
+        get { self[3] }
+        set { self[3] = newValue }
+    }
+    /// The owner has closed the stream.
+    var isReleased: Bool {
+        get { self[4] }
+        set { self[4] = newValue }
+    }
+    /// The last frame of the reply has been sent.
+    var isComplete: Bool {
+        get { self[5] }
+        set { self[5] = newValue }
+    }
+    var isPaused: Bool {
+        get { self[6] }
+        set { self[6] = newValue }
+    }
+    /// All of the body so far is sent. nghttp2 keeps nothing for the rest until `resumeBody`.
+    var isResting: Bool {
+        get { self[7] }
+        set { self[7] = newValue }
+    }
+    /// Whether the reply's head was submitted, and whether a body follows it.
+    var hasHead: Bool {
+        get { self[8] }
+        set { self[8] = newValue }
+    }
+    var hasBody: Bool {
+        get { self[9] }
+        set { self[9] = newValue }
+    }
+    var owesHeartbeat: Bool {
+        get { self[10] }
+        set { self[10] = newValue }
+    }
+    /// nghttp2 asked for more of the body and got nothing. It waits for `resumeBody`.
+    var isDeferred: Bool {
+        get { self[11] }
+        set { self[11] = newValue }
+    }
+
+    private subscript(bit: UInt16) -> Bool {
+        get { bits >> bit & 1 != 0 }
+        set { bits = newValue ? bits | 1 << bit : bits & ~(1 << bit) }
+    }
+
+    mutating func skipPending(_ count: Int) {
+        unsafe pending = unsafe pending?.advanced(by: count)
+        pendingCount -= UInt32(count)
+    }
 
     /// Completes the pending send.
     static func dropPending(_ stream: UnsafeMutablePointer<StreamState>) {
@@ -240,12 +309,21 @@ import Invariant
         count: Int
     ) -> Int {
         var copied = 0
+        if unsafe stream.pointee.owesHeartbeat {
+            unsafe stream.pointee.owesHeartbeat = false
+            let text = unsafe stream.pointee.owner.pointee.limits.heartbeat
+            // Half a heartbeat would spoil the next event.
+            if text.utf8CodeUnitCount <= count {
+                copied = text.utf8CodeUnitCount
+                unsafe memcpy(room, text.utf8Start, copied)
+            }
+        }
         while let bytes = unsafe stream.pointee.pending {
-            var start = unsafe stream.pointee.pendingStart
+            var start = 0
             let payload = unsafe stream.pointee.reader.payload(
-                bytes, &start, end: stream.pointee.pendingEnd)
+                bytes, &start, end: Int(stream.pointee.pendingCount))
             let part = min(payload, count - copied)
-            unsafe stream.pointee.pendingStart = start + part
+            unsafe stream.pointee.skipPending(start + part)
             if payload == 0 { unsafe dropPending(stream) }
             if part == 0 { break }
             unsafe memcpy(room + copied, bytes + start, part)

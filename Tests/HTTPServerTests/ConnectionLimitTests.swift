@@ -75,7 +75,7 @@ import Testing
         withExtendedLifetime(first) {}
     }
 
-    /// 1 MiB of client memory has room for 384 streams beside the blocks for short replies.
+    /// 1 MiB of client memory has room for 768 streams beside the blocks for short replies.
     @Test(arguments: IODriver.allCases)
     func `counts HTTP/2 streams as client memory, and keeps some for requests`(
         _ io: IODriver
@@ -84,14 +84,14 @@ import Testing
             io: io, ["--max-connections", "3", "--client-memory", "1MiB", "--max-value", "64KiB"])
         let link = HTTP2Link(try server.connect())
         var ids: [Int32] = []
-        while ids.count < 384 {
+        while ids.count < 768 {
             let id = link.http.ask("GET", "/t/subscribe/k")
             try #require(try link.runs { $0.replies[id]?.text.isEmpty == false })
             _ = try link.ask("GET", "/health")
             if link.http.replies[id]?.code != nil { break }
             ids.append(id)
         }
-        #expect((300...384 * 19 / 20).contains(ids.count))
+        #expect((600...768 * 19 / 20).contains(ids.count))
         #expect(try link.ask("POST", "/auth/a", body: "{\"secret\":\"a secret\"}").status == "200")
         #expect(try RESPCaller(server).ask("INFO", "clients").contains("connected_clients:2\r\n"))
     }

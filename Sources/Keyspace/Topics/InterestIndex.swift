@@ -10,10 +10,18 @@ import Invariant
 /// of its clients wants: it compares the bytes before it delivers.
 @safe
 public struct InterestIndex: ~Copyable {
+    /// When a topic's last subscriber left, and its neighbours in the list of abandoned topics.
+    struct Absence: BitwiseCopyable {
+        var leftMs: UInt64
+        var earlier: UInt32
+        var later = HashBuckets.none
+    }
+
     struct Entry: ChainLink {
         var next: UInt32
         var table: TableNumber
         var hash: UInt64
+        /// Valid while `count` is above 0.
         var shards: ShardSet
         /// Subscriptions of all shards together.
         var count: UInt32 = 0
@@ -22,11 +30,12 @@ public struct InterestIndex: ~Copyable {
         var feedCount: UInt16 = 0
         /// All changes of the topic after this one were recorded.
         var since: UInt64
-        /// When the last subscriber left, and this topic's neighbours in the list of abandoned
-        /// topics.
-        var leftMs: UInt64 = 0
-        var earlier = HashBuckets.none
-        var later = HashBuckets.none
+
+        /// Valid while `count` is 0. It lies in the place of `shards`.
+        var absence: Absence {
+            get { unsafe unsafeBitCast(shards, to: Absence.self) }
+            set { shards = unsafe unsafeBitCast(newValue, to: ShardSet.self) }
+        }
     }
 
     /// Whether a change has subscribers, and on which shards.
@@ -39,7 +48,7 @@ public struct InterestIndex: ~Copyable {
         public internal(set) var isWanted = false
     }
 
-    /// The most topics that are kept for returning subscribers (5 MiB). Above the limit, the topic
+    /// The most topics that are kept for returning subscribers (3 MiB). Above the limit, the topic
     /// that was abandoned first is dropped.
     public static let leftMax = 65_536
 
@@ -81,6 +90,7 @@ public struct InterestIndex: ~Copyable {
             number = new
         } else if unsafe entries.place(number).pointee.count == 0 {
             takeOutOfLeft(number)
+            unsafe entries.place(number).pointee.shards = ShardSet()
         }
         let entry = unsafe entries.place(number)
         unsafe entry.pointee.shards.insert(shard)
@@ -96,14 +106,11 @@ public struct InterestIndex: ~Copyable {
         unsafe entry.pointee.count -= 1
         if isLast { unsafe entry.pointee.shards.remove(shard) }
         guard unsafe entry.pointee.count == 0 else { return }
-        unsafe entry.pointee.shards = ShardSet()
-        unsafe entry.pointee.leftMs = nowMs
-        unsafe entry.pointee.earlier = lastLeft
-        unsafe entry.pointee.later = HashBuckets.none
+        unsafe entry.pointee.absence = Absence(leftMs: nowMs, earlier: lastLeft)
         if lastLeft == HashBuckets.none {
             firstLeft = number
         } else {
-            unsafe entries.place(lastLeft).pointee.later = number
+            unsafe entries.place(lastLeft).pointee.absence.later = number
         }
         lastLeft = number
         leftCount += 1
@@ -126,7 +133,7 @@ public struct InterestIndex: ~Copyable {
     public mutating func forget(leftBefore timeMs: UInt64, most: Int) {
         var left = most
         while left > 0, firstLeft != HashBuckets.none,
-            unsafe entries.place(firstLeft).pointee.leftMs < timeMs
+            unsafe entries.place(firstLeft).pointee.absence.leftMs < timeMs
         {
             forget(firstLeft)
             left -= 1
@@ -142,16 +149,16 @@ public struct InterestIndex: ~Copyable {
     }
 
     private mutating func takeOutOfLeft(_ number: UInt32) {
-        let entry = unsafe entries.place(number).pointee
+        let entry = unsafe entries.place(number).pointee.absence
         if entry.earlier == HashBuckets.none {
             firstLeft = entry.later
         } else {
-            unsafe entries.place(entry.earlier).pointee.later = entry.later
+            unsafe entries.place(entry.earlier).pointee.absence.later = entry.later
         }
         if entry.later == HashBuckets.none {
             lastLeft = entry.earlier
         } else {
-            unsafe entries.place(entry.later).pointee.earlier = entry.earlier
+            unsafe entries.place(entry.later).pointee.absence.earlier = entry.earlier
         }
         leftCount -= 1
     }
@@ -164,9 +171,10 @@ public struct InterestIndex: ~Copyable {
         var found = Interest()
         unsafe visit(table, hash, key) {
             let entry = unsafe $0.pointee
-            found.shards.formUnion(entry.shards)
             found.isWanted = true
-            if entry.count > 0 { found.hasListeners = true }
+            guard entry.count > 0 else { return }
+            found.shards.formUnion(entry.shards)
+            found.hasListeners = true
         }
         return found
     }

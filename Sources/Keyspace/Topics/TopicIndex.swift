@@ -13,9 +13,8 @@ public struct TopicIndex: ~Copyable {
         var next: UInt32
         var table: TableNumber
         var hash: UInt64
+        /// The first subscription. Its `previous` is the last one.
         var first: UInt32 = TopicIndex.none
-        var last: UInt32 = TopicIndex.none
-        var count: UInt32 = 0
         var mark: UInt16
         var byteCount: UInt16
 
@@ -120,14 +119,14 @@ public struct TopicIndex: ~Copyable {
         }
         let entry = unsafe entries.place(place)
         let subscription = unsafe subscriptions.place(number)
-        unsafe subscription.pointee.previous = entry.pointee.last
-        if unsafe entry.pointee.last == Self.none {
+        if unsafe entry.pointee.first == Self.none {
             unsafe entry.pointee.first = number
         } else {
-            unsafe subscriptions.place(entry.pointee.last).pointee.next = number
+            let last = unsafe subscriptions.place(entry.pointee.first).pointee.previous
+            unsafe subscriptions.place(last).pointee.next = number
+            unsafe subscription.pointee.previous = last
         }
-        unsafe entry.pointee.last = number
-        unsafe entry.pointee.count += 1
+        unsafe subscriptions.place(entry.pointee.first).pointee.previous = number
         return number
     }
 
@@ -150,7 +149,7 @@ public struct TopicIndex: ~Copyable {
 
     /// Whether this is the only subscription of its topic.
     public func isLast(_ subscription: UInt32) -> Bool {
-        unsafe entries.place(subscriptions.place(subscription).pointee.topic).pointee.count == 1
+        unsafe subscriptions.place(subscription).pointee.previous == subscription
     }
 
     /// Removes a subscription, and its topic if no other subscription uses it.
@@ -158,19 +157,18 @@ public struct TopicIndex: ~Copyable {
         let subscription = unsafe subscriptions.place(number).pointee
         let place = subscription.topic
         let entry = unsafe entries.place(place)
-        if subscription.previous == Self.none {
+        if unsafe entry.pointee.first == number {
             unsafe entry.pointee.first = subscription.next
         } else {
             unsafe subscriptions.place(subscription.previous).pointee.next = subscription.next
         }
-        if subscription.next == Self.none {
-            unsafe entry.pointee.last = subscription.previous
-        } else {
-            unsafe subscriptions.place(subscription.next).pointee.previous = subscription.previous
-        }
         subscriptions.give(number)
-        unsafe entry.pointee.count -= 1
-        guard unsafe entry.pointee.count == 0 else { return }
+        guard unsafe entry.pointee.first == Self.none else {
+            let after =
+                unsafe subscription.next == Self.none ? entry.pointee.first : subscription.next
+            unsafe subscriptions.place(after).pointee.previous = subscription.previous
+            return
+        }
         buckets.unlink(place, entries)
         if unsafe entry.pointee.mark != Topic.keyMark {
             unsafe prefixes.remove(entry.pointee.table, length: Int(entry.pointee.byteCount))

@@ -1,13 +1,16 @@
+import Keyspace
 import Synchronization
 
 /// A shard's progress in a long drain.
 struct Shedding {
-    /// The time between two steps. Each step looks at all connections.
+    /// The time between two steps.
     static let stepMs: UInt64 = 50
 
     var lastMs: UInt64
     /// Streams that are due to end. The fraction carries over to the next step.
     var due = 0.0
+    /// The lines that were not visited yet.
+    var lines: Range<UInt32>
     var isDone = false
 }
 
@@ -20,27 +23,24 @@ extension Shard {
 
     @inline(never)
     mutating func shedStreams() {
-        var shedding = live.shedding ?? Shedding(lastMs: turn.nowMs)
+        var shedding = live.shedding ?? Shedding(lastMs: turn.nowMs, lines: transport.lineNumbers)
         defer { live.shedding = shedding }
         guard !shedding.isDone, turn.nowMs >= shedding.lastMs + Shedding.stepMs else { return }
-        var open: [UInt32] = []
-        for number in transport.lineNumbers where isListening(transport.line(number)) {
-            open.append(number)
-        }
-        if open.isEmpty {
-            shedding.isDone = true
-            unsafe state.pointee.shardsShed.add(1, ordering: .relaxed)
-        }
         let untilMs = unsafe max(
             turn.nowMs, state.pointee.shedUntilMs.load(ordering: .sequentiallyConsistent))
         let part = Double(turn.nowMs - shedding.lastMs) / Double(untilMs - shedding.lastMs)
         shedding.lastMs = turn.nowMs
-        shedding.due += part * Double(open.count)
-        for number in open.prefix(Int(shedding.due)) {
-            shedding.due -= 1
-            let line = transport.line(number)
-            if line.state == .open { drainSession(line) }
+        shedding.due += part * Double(live.subscribers.slots.count)
+        while let number = shedding.lines.first {
+            if isListening(transport.line(number)) {
+                guard shedding.due >= 1 else { return }
+                shedding.due -= 1
+                drainSession(transport.line(number))
+            }
+            shedding.lines.removeFirst()
         }
+        shedding.isDone = true
+        unsafe state.pointee.shardsShed.add(1, ordering: .relaxed)
     }
 
     private mutating func isListening(_ line: Line) -> Bool {

@@ -1,4 +1,5 @@
 import Accounts
+import HTTP2
 import HTTPAPI
 import Storage
 import Glibc
@@ -60,14 +61,14 @@ extension Shard {
         if listener.needsToken { flags.insert(.needsToken) }
         if listener.mustAsk { flags.insert(.headWaits) }
         if listener.skipsInitial { flags.insert(.skipsInitial) }
+        if mayGrow { flags.insert(.mayGrow) }
         let isOne = unsafe !mayGrow || state.pointee.shardCount == 1
         let shard = isOne ? shardOfAll(wanted) : Subscriber.spansShards
         guard
-            let number = unsafe live.subscribers.slots.take(
+            let number = live.subscribers.slots.take(
                 Subscriber(
                     connection: line.number, serial: live.subscribers.nextStreamSerial(),
-                    format: format, mayGrow: mayGrow,
-                    flags: flags, shard: shard, credential: listener.credential,
+                    format: format, flags: flags, shard: shard, credential: listener.credential,
                     network: listener.network))
         else { return false }
         let stream = unsafe live.subscribers.slots.place(number)
@@ -98,7 +99,14 @@ extension Shard {
                 return false
             }
         }
-        unsafe stream.pointee.beatMs = turn.nowMs + live.subscribers.roll(settings.heartbeatMs) + 1
+        var beatMs = turn.nowMs + live.subscribers.roll(settings.heartbeatMs) + 1
+        if format != .webSocket, listener.dialect != .poll,
+            let carrier = transport.carrier(of: line), case .http2(let session) = carrier.session
+        {
+            if session.heartbeatDueMs == .max { session.heartbeatDueMs = beatMs }
+            beatMs = .max
+        }
+        unsafe stream.pointee.beatMs = beatMs
         return true
     }
 
@@ -163,11 +171,11 @@ extension Shard {
             let network = unsafe stream.pointee.network
             // Behind a proxy, all clients have one address. So a stream always gets its first topic.
             let isFirst = unsafe stream.pointee.subscriptionCount == 0
-            guard live.subscribers.shares.take(1, for: network, ignoresShare: isFirst) else {
+            guard isFirst || live.subscribers.shares.take(1, for: network) else {
                 return false
             }
             guard let listener = live.subscribers.topics.subscribe(topic, number) else {
-                live.subscribers.shares.give(1, from: network)
+                if !isFirst { live.subscribers.shares.give(1, from: network) }
                 return false
             }
             if store.tables[wanted.table].isAwaited {
@@ -382,6 +390,7 @@ extension Shard {
         if let tokenDueMs = tokenIsDueMs(line) {
             dueMs = min(dueMs, turn.nowMs &+ UInt64(max(0, tokenDueMs - turn.wallMs)))
         }
+        guard dueMs != .max else { return clearDeadline(line, .beat) }
         setDeadline(line, .beat, after: dueMs > turn.nowMs ? dueMs - turn.nowMs : 0)
     }
 
@@ -413,6 +422,27 @@ extension Shard {
             }
         }
         setStreamDeadline(line, number)
+    }
+
+    /// The streams of an HTTP/2 connection get their heartbeats together. So they need no timers,
+    /// and share one send.
+    mutating func beatStreams(of session: HTTP2Session) {
+        guard session.heartbeatDueMs <= turn.nowMs else { return }
+        var hasListeners = false
+        session.forEachStream { carried, index in
+            let line = transport.line(index)
+            guard line.state == .open, case .events(let number) = line.stream else { return }
+            let stream = unsafe live.subscribers.slots.place(number).pointee
+            guard stream.beatMs == .max else { return }
+            hasListeners = true
+            guard stream.heldBytes == 0, stream.pending == 0,
+                line.firstBlock == Connection.noBlock,
+                stream.flags.isDisjoint(with: [.ended, .headWaits])
+            else { return }
+            if stream.flags.contains(.isUnended) { return sendHeartbeat(number) }
+            carried.sendHeartbeat()
+        }
+        session.heartbeatDueMs = hasListeners ? turn.nowMs + settings.heartbeatMs : .max
     }
 
     // MARK: Ending
@@ -490,7 +520,6 @@ extension Shard {
         }
         unsafe stream.pointee.firstSubscription = TopicIndex.none
         unsafe stream.pointee.lastSubscription = TopicIndex.none
-        unsafe stream.pointee.subscriptionCount = 0
         unsafe stream.pointee.pending = 0
     }
 
@@ -498,8 +527,11 @@ extension Shard {
     mutating func endListening(_ listener: UInt32) {
         let subscription = unsafe live.subscribers.topics.subscription(listener)
         unsafe CatchUp.release(subscription)
-        unsafe live.subscribers.shares.give(
-            1, from: live.subscribers.slots.place(subscription.pointee.stream).pointee.network)
+        let stream = unsafe live.subscribers.slots.place(subscription.pointee.stream)
+        unsafe stream.pointee.subscriptionCount -= 1
+        if unsafe stream.pointee.subscriptionCount > 0 {
+            unsafe live.subscribers.shares.give(1, from: stream.pointee.network)
+        }
         let table = live.subscribers.topics.topic(of: listener).table
         if store.tables[table].isAwaited { store.registry.listen(to: table, begins: false) }
         informOwners(

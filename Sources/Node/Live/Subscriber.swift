@@ -44,47 +44,76 @@ import Keyspace
         static let isCurrent = Flags(rawValue: 1 << 7)
         /// The stream has `FollowedLogs`.
         static let followsLogs = Flags(rawValue: 1 << 11)
+        /// The client adds and removes topics, so it keeps the offsets of its logs itself.
+        static let mayGrow = Flags(rawValue: 1 << 12)
     }
 
     static let spansShards = UInt16.max
+
+    // The order of the fields leaves no gaps: a subscriber takes 104 bytes.
 
     let connection: UInt32
     let serial: UInt32
     var format: Format
     /// With `crossOrigin`: see `ReplyShape.origin`.
     var origin: UInt8 = 0
-    /// The client adds and removes topics, so it keeps the offsets of its logs itself.
-    var mayGrow = false
     var flags: Flags
     /// The one shard that all of its topics are on, or `spansShards`.
-    var shard: UInt16
+    let shard: UInt16
     var subscriptionCount: UInt16 = 0
-    var credential: Credential
+    /// Subscriptions that are not live: they wait for an answer, or still have to send a request.
+    var pending: UInt16 = 0
+    /// Catch-up requests in flight.
+    var asked: UInt16 = 0
     var firstSubscription = Slab<Subscriber>.none
     var lastSubscription = Slab<Subscriber>.none
     var firstPiece = Slab<Subscriber>.none
     var lastPiece = Slab<Subscriber>.none
     /// Bytes that are queued for sending.
     var heldBytes: UInt32 = 0
-    /// Subscriptions that are not live: they wait for an answer, or still have to send a request.
-    var pending: UInt16 = 0
-    /// Catch-up requests in flight.
-    var asked: UInt16 = 0
     var skipped: UInt32 = 0
-    /// When the next heartbeat is due.
+    private var asker: Asker
+    private var endsAtMs: Int64
+    private var login: UInt64
+    /// When the next heartbeat is due; `.max` if its HTTP/2 connection keeps the time.
     var beatMs: UInt64 = 0
     /// The client's network, whose share of the subscriptions is charged.
     let network: UInt64
-    /// The last change that the stream has received, if all its topics are on one shard.
+    /// The last change that the stream has received, if all its topics are on one shard. Otherwise
+    /// this holds `positions`.
     var seq: UInt64 = 0
-    /// The last change received from each shard, if the topics are on several.
-    var positions: UnsafeMutablePointer<UInt64>? = nil
     var followed: Unmanaged<FollowedLogs>? = nil
+
+    init(
+        connection: UInt32, serial: UInt32, format: Format, flags: Flags, shard: UInt16,
+        credential: Credential, network: UInt64
+    ) {
+        self.connection = connection
+        self.serial = serial
+        self.format = format
+        self.flags = flags
+        self.shard = shard
+        (asker, endsAtMs, login) = (credential.asker, credential.endsAtMs, credential.login)
+        self.network = network
+    }
+
+    var mayGrow: Bool { flags.contains(.mayGrow) }
+
+    var credential: Credential {
+        get { Credential(asker: asker, endsAtMs: endsAtMs, login: login) }
+        set { (asker, endsAtMs, login) = (newValue.asker, newValue.endsAtMs, newValue.login) }
+    }
+
+    /// The last change received from each shard, if the topics are on several.
+    var positions: UnsafeMutablePointer<UInt64>? {
+        get { unsafe shard == Self.spansShards ? .init(bitPattern: UInt(seq)) : nil }
+        set { seq = UInt64(UInt(bitPattern: newValue)) }
+    }
 
     /// Whether the stream sends an event with the same id as other streams do.
     var sharesIDs: Bool {
-        unsafe flags.intersection([.isCurrent, .hasForm, .followsLogs]) == .isCurrent
-            && positions == nil
+        flags.intersection([.isCurrent, .hasForm, .followsLogs]) == .isCurrent
+            && shard != Self.spansShards
     }
 }
 

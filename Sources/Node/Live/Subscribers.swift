@@ -4,9 +4,9 @@ import Wire
 
 /// This shard's subscribers, and the events on their way to them.
 @safe struct Subscribers: ~Copyable {
-    /// The most subscriptions of one shard: at a hundred bytes each they take 25 MiB. Beyond this
-    /// limit, or beyond the share of the client's address, the node asks the client to reconnect
-    /// later.
+    /// The most subscriptions of one shard beside the first of each stream: at a hundred bytes each
+    /// they take 25 MiB. Beyond this limit, or beyond the share of the client's address, the node
+    /// asks the client to reconnect later.
     static let subscriptionsMax = 262_144
     /// The most parts of frames that all streams of a shard hold at a time.
     static let piecesMax = 1 << 20
@@ -42,7 +42,7 @@ import Wire
     let messageEnd: UnsafeMutablePointer<Frame>
 
     init(hashing: KeyHash, origin: UInt64, streamsMax: Int, seed: UInt64) {
-        topics = TopicIndex(hashing: hashing, subscriptionsMax: Self.subscriptionsMax)
+        topics = TopicIndex(hashing: hashing, subscriptionsMax: streamsMax + Self.subscriptionsMax)
         slots = Slab(countMax: streamsMax)
         self.origin = origin
         random = seed | 1

@@ -10,12 +10,12 @@ extension Shard {
     /// A request is parsed only when there is room for its reply and the connection has not used up
     /// its share of the turn. So pipelined requests are answered in order, bounded, and fairly.
     mutating func serve(_ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int) -> Int {
-        if line.turn != turn.number {
+        if line.turn != UInt16(truncatingIfNeeded: turn.number) {
             // A connection that used its whole share last turn gets a smaller one now. Short turns
             // for everyone matter more than throughput for one greedy client.
             let isGreedy = line.isGreedy
             let part = isGreedy ? ShardSettings.greedyPart : 1
-            line.turn = turn.number
+            line.turn = UInt16(truncatingIfNeeded: turn.number)
             line.turnRequests = max(1, settings.turnRequestsMax / part)
             line.turnBytes = max(1, settings.turnBytesMax / part)
         }
@@ -83,7 +83,7 @@ extension Shard {
         switch text {
         case .undecided: return 0
         case .http: line.session = .http
-        case .http2: line.session = .http2(HTTP2Session(settings.http2))
+        case .http2: beginHTTP2(line)
         case .resp, .inlineRESP:
             if !line.flags.isDisjoint(with: [.refused, .needsTLS]) {
                 return refuseCommands(line, bytes.count)

@@ -64,6 +64,8 @@ import Wire
     private static let giveBackAfterMs: UInt64 = 1000
     /// Buffers and blocks released to the kernel in one turn: a system call and a few pages each.
     private static let releasedPerTurnMax = 64
+    /// Lines that a drain visits in one turn. Each goodbye holds memory until it is sent.
+    private static let drainedPerTurnMax = 1024
     /// How soon a shard tries again when its block pool is exhausted.
     static let exhaustedRetryMs: UInt64 = 10
 
@@ -349,6 +351,7 @@ import Wire
             return false
         case .draining:
             if !transport.isDraining { beginDraining() }
+            if !transport.undrained.isEmpty { drainLines() }
             // Another shard may still assign a connection to this one, and its clients may need
             // keys of this one. So all shards end together, when none accepts connections and none
             // has any.
@@ -374,11 +377,16 @@ import Wire
                 transport.driver.stopAccepting(listener: UInt32(listener))
             }
         }
-        for number in transport.lineNumbers {
+        transport.undrained = transport.lineNumbers
+    }
+
+    private mutating func drainLines() {
+        for number in transport.undrained.prefix(Self.drainedPerTurnMax) {
+            transport.undrained.removeFirst()
             let line = transport.line(number)
-            guard line.state == .open else { continue }
-            drainSession(line)
+            if line.state == .open { drainSession(line) }
         }
+        if !transport.undrained.isEmpty { unsafe state.pointee.wakers[number].wake() }
     }
 
     var acceptsNoMoreRequests: Bool { transport.isDraining }

@@ -54,7 +54,7 @@ import Wire
     /// How long a peer may take to read our last reply and close (RFC 9112 9.6).
     static let lingerMs: UInt64 = 2_000
     /// The most bytes that are read and discarded while a connection lingers.
-    static let lingerBytesMax: UInt32 = 1 << 20
+    static let lingerBytesMax: Int32 = 1 << 20
     private static let bodyBytesPerSecondMin = 1024
     /// If fewer bytes of a body than this arrive within `bodyTimeoutMs`, the client is a
     /// slow-loris.

@@ -105,11 +105,27 @@ internal import Wire
 
     static let noBlock = UInt32.max
 
+    // The order of the fields leaves no gaps: a slot takes 128 bytes.
+
+    var session = Session.unknown
     var state = State.free
     var phase = Phase.head
-    var session = Session.unknown
     var deadlineMeaning = Deadline.idle
     var flags: Flags = []
+
+    /// The kind of reply that is being produced, and how much of it is left.
+    var stream = AnswerStream.none
+
+    /// The lower half of the last turn's number in which it was served. Where two turns have the
+    /// same, the connection gets its new share one turn later.
+    var turn: UInt16 = 0
+    /// The requests and bytes that the connection may still use in this turn. Bytes that are
+    /// discarded, while it lingers or on an event stream, count too.
+    var turnRequests: Int32 = 1
+    var turnBytes: Int32 = 1
+    /// The last turn in which a reply revealed a write.
+    var revealedTurn: UInt32 = 0
+
     var deadlineMs: UInt64 = 0
     /// When the timer wheel will check the connection; never later than the deadline.
     var timerMs: UInt64 = 0
@@ -140,18 +156,6 @@ internal import Wire
     var lastPending = PendingReplies.none
     var pendingCount: UInt32 = 0
     var deferredBytes: UInt32 = 0
-
-    /// The kind of reply that is being produced, and how much of it is left.
-    var stream = AnswerStream.none
-
-    /// The requests and bytes that the connection may still use in this turn.
-    var turnRequests: Int32 = 1
-    var turnBytes: Int32 = 1
-    var turn: UInt32 = 0
-    /// The last turn in which a reply revealed a write.
-    var revealedTurn: UInt32 = 0
-    /// Bytes that were discarded while lingering, or on an event stream.
-    var lingered: UInt32 = 0
 
     /// The connection has used up its share of a turn, and will probably do so again.
     @inline(__always) var isGreedy: Bool { turnRequests <= 0 || turnBytes <= 0 }

@@ -17,10 +17,10 @@ final class ConnectionLimit: Sendable {
         let isListener: Bool
     }
 
-    /// The client memory of an HTTP/2 stream. An idle one takes up to 1.4 KB.
-    static let streamBytes = 2048
+    /// The client memory of an HTTP/2 stream. An idle one takes about 0.8 KB.
+    static let streamBytes = 1024
     /// The most HTTP/2 streams of a node. Each shard sets address space aside for all of them.
-    static let streamsMax = 1 << 20
+    static let streamsMax = 1 << 21
     /// The reserves are a twentieth and a fiftieth of the bound.
     private static let requestsPart = 20
     private static let listenersPart = 50
@@ -97,11 +97,9 @@ extension Shard {
     /// Whether a connection may stay open to listen. If not, the caller refuses and ends it.
     /// `network` is the client's, which a trusted proxy may have named.
     mutating func mayListen(_ line: Line, from network: UInt64) -> Bool {
-        if let layer = unsafe line.layer, case .stream(_, let number) = unsafe layer.pointee.kind,
-            !mayListen(transport.line(number), from: network)
-        {
+        if let carrier = transport.carrier(of: line), !mayListen(carrier, from: network) {
             // A browser would keep the socket for its next attempt.
-            HTTP2Conversation.drain(transport.line(number), in: &self)
+            HTTP2Conversation.drain(carrier, in: &self)
             return false
         }
         guard let held = transport.reserved[line.number], !held.isListener else { return true }

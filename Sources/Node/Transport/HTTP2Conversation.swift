@@ -23,7 +23,12 @@ enum HTTP2Conversation: Conversation {
     static func rest(_ line: Line, in shard: inout Shard) {
         // A send in flight has a deadline of its own, and a refused connection keeps its first one.
         if !line.flags.isDisjoint(with: [.sendInFlight, .refused]) { return }
-        guard case .http2(let session) = line.session, session.isWithinHead else {
+        guard case .http2(let session) = line.session else { return }
+        guard session.isWithinHead else {
+            if session.streamCount > 0, session.heartbeatDueMs != .max {
+                let dueMs = max(session.heartbeatDueMs, shard.turn.nowMs)
+                return shard.setDeadline(line, .beat, after: dueMs - shard.turn.nowMs)
+            }
             return shard.setDeadline(line, .idle, after: shard.settings.idleTimeoutMs)
         }
         // Further bytes do not extend the deadline: the whole head must arrive in this time.
@@ -37,6 +42,11 @@ enum HTTP2Conversation: Conversation {
     static func expire(_ line: Line, in shard: inout Shard) {
         guard case .http2(let session) = line.session else { return }
         let isStuck = line.deadlineMeaning == .head && session.isWithinHead
+        if line.deadlineMeaning == .beat {
+            shard.beatStreams(of: session)
+            shard.transport.awaitFrames(of: line.number)
+            return rest(line, in: &shard)
+        }
         if session.streamCount > 0, !isStuck, !line.flags.contains(.refused) {
             return rest(line, in: &shard)
         }

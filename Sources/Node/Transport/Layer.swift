@@ -9,8 +9,9 @@ import TLS
 @safe struct Layer {
     enum Kind {
         case secure(TLSSession)
-        /// One stream of the HTTP/2 connection on another line.
-        case stream(HTTP2Stream, carrier: UInt32)
+        /// One stream of the HTTP/2 connection on another line. All streams of a shard share one
+        /// layer, and `Transport.streams` tells them apart.
+        case stream
         /// The client is connected to another node.
         case guest(Flow)
     }
@@ -59,9 +60,10 @@ extension Transport {
             }
             unsafe layer.pointee.sendWaits = true
             return unsafe flushEncrypted(line, layer)
-        case .stream(let stream, let carrier):
+        case .stream:
+            let stream = unsafe streams[Int(line.number)].unsafelyUnwrapped
             unsafe stream.send(bytes, count: count)
-            awaitFrames(of: carrier)
+            awaitFrames(of: stream.carrier)
             return false
         case .guest(let flow):
             flow.post(
@@ -80,15 +82,16 @@ extension Transport {
             session.finish()
             unsafe layer.pointee.finishes = true
             _ = unsafe flushEncrypted(line, layer)
-        case .stream(let stream, let carrier):
+        case .stream:
+            let stream = unsafe streams[Int(line.number)].unsafelyUnwrapped
             stream.finishSending()
-            awaitFrames(of: carrier)
+            awaitFrames(of: stream.carrier)
         case .guest: awaitFrames(of: line.number)
         }
     }
 
     mutating func pause(_ line: Line) {
-        if let layer = unsafe line.layer, case .stream(let stream, _) = unsafe layer.pointee.kind {
+        if let stream = stream(of: line) {
             return stream.pause()
         }
         if let flow = flow(of: line) { return flow.isPaused = true }
@@ -96,11 +99,9 @@ extension Transport {
     }
 
     mutating func receive(_ line: Line) {
-        if let layer = unsafe line.layer,
-            case .stream(let stream, let carrier) = unsafe layer.pointee.kind
-        {
+        if let stream = stream(of: line) {
             stream.receive()
-            return awaitFrames(of: carrier)
+            return awaitFrames(of: stream.carrier)
         }
         if let flow = flow(of: line) {
             flow.isPaused = false
@@ -113,11 +114,9 @@ extension Transport {
     func awaitClient(_ line: Line) { driver.awaitClient(line.number) }
 
     mutating func close(_ line: Line) {
-        if let layer = unsafe line.layer,
-            case .stream(let stream, let carrier) = unsafe layer.pointee.kind
-        {
+        if let stream = stream(of: line) {
             stream.close()
-            return awaitFrames(of: carrier)
+            return awaitFrames(of: stream.carrier)
         }
         if flow(of: line) != nil { return awaitFrames(of: line.number) }
         driver.close(line.number)
@@ -126,18 +125,17 @@ extension Transport {
     /// Frees the layer of a closed line.
     mutating func dropLayer(_ line: Line) {
         guard let layer = unsafe line.layer else { return }
+        unsafe line.layer = nil
+        if unsafe layer == streamLayer { return streams[Int(line.number)] = nil }
         if case .secure(let session) = unsafe layer.pointee.kind { session.free() }
         unsafe layer.deinitialize(count: 1)
         unsafe layer.deallocate()
-        unsafe line.layer = nil
     }
 
     /// The socket of a line, for asking the kernel about addresses and buffers. For an HTTP/2
     /// stream this is its carrier's socket, and for a guest -1.
     func fd(of line: Line) -> Int32 {
-        if let layer = unsafe line.layer, case .stream(_, let carrier) = unsafe layer.pointee.kind {
-            return driver.fd(of: carrier)
-        }
+        if let stream = stream(of: line) { return driver.fd(of: stream.carrier) }
         return flow(of: line) == nil ? driver.fd(of: line.number) : -1
     }
 
@@ -198,6 +196,23 @@ extension Transport {
 
     // MARK: HTTP/2
 
+    mutating func attach(_ stream: HTTP2Stream, to line: Line) {
+        while streams.count <= line.number { streams.append(nil) }
+        streams[Int(line.number)] = stream
+        unsafe line.layer = unsafe streamLayer
+        stream.line = line.number
+    }
+
+    /// The HTTP/2 stream of a line; nil for other lines.
+    @inline(__always)
+    func stream(of line: Line) -> HTTP2Stream? {
+        guard unsafe line.layer == streamLayer else { return nil }
+        return streams[Int(line.number)]
+    }
+
+    /// The HTTP/2 connection that carries a line; nil if the line is no stream.
+    func carrier(of line: Line) -> Line? { stream(of: line).map { self.line($0.carrier) } }
+
     /// Queues an HTTP/2 connection that has frames to send or stream events, or a guest. It is
     /// handled before the turn ends.
     mutating func awaitFrames(of carrier: UInt32) {
@@ -216,8 +231,6 @@ extension Transport {
 
     /// Whether the line's bytes travel in TLS.
     func isSecure(_ line: Line) -> Bool {
-        guard let layer = unsafe line.layer else { return false }
-        guard case .stream(_, let carrier) = unsafe layer.pointee.kind else { return true }
-        return isSecure(self.line(carrier))
+        unsafe (carrier(of: line) ?? line).layer != nil
     }
 }

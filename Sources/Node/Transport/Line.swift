@@ -143,17 +143,13 @@
         @inline(__always) get { unsafe slot.pointee.turnBytes }
         @inline(__always) nonmutating set { unsafe slot.pointee.turnBytes = newValue }
     }
-    var turn: UInt32 {
+    var turn: UInt16 {
         @inline(__always) get { unsafe slot.pointee.turn }
         @inline(__always) nonmutating set { unsafe slot.pointee.turn = newValue }
     }
     var revealedTurn: UInt32 {
         @inline(__always) get { unsafe slot.pointee.revealedTurn }
         @inline(__always) nonmutating set { unsafe slot.pointee.revealedTurn = newValue }
-    }
-    var lingered: UInt32 {
-        @inline(__always) get { unsafe slot.pointee.lingered }
-        @inline(__always) nonmutating set { unsafe slot.pointee.lingered = newValue }
     }
 }
 

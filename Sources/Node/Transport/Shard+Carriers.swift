@@ -1,9 +1,18 @@
 import HTTP2
 import Machine
 import Synchronization
+import Wire
 
 /// HTTP/2 connections and the lines that they carry.
 extension Shard {
+    mutating func beginHTTP2(_ line: Line) {
+        var limits = settings.http2
+        limits.heartbeat = EventStream.heartbeat
+        let session = HTTP2Session(limits, frameBuffer: transport.frameBuffer)
+        session.line = line.number
+        line.session = .http2(session)
+    }
+
     /// Handles the stream events of an HTTP/2 connection.
     mutating func takeStreamEvents(_ carrier: Line, _ session: HTTP2Session) {
         while let event = session.next() {
@@ -44,12 +53,9 @@ extension Shard {
         // A stream burdens its shard as much as a socket does.
         unsafe state.pointee.shardConnections[number].add(1, ordering: .relaxed)
         guard let line = admit(on: transport.fd(of: carrier), carrier: carrier) else { return nil }
-        let layer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
-        unsafe layer.initialize(to: Layer(.stream(stream, carrier: carrier.number)))
-        unsafe line.layer = unsafe layer
+        transport.attach(stream, to: line)
         line.session = .http
         line.flags.formUnion(carrier.flags.intersection([.needsTLS, .operations, .logsRefusals]))
-        stream.line = line.number
         return line
     }
 
@@ -71,6 +77,8 @@ extension Shard {
     }
 
     private mutating func produceFrames(_ line: Line, _ session: HTTP2Session) {
+        // A busy connection's timer watches its sends, so heartbeats are also checked here.
+        beatStreams(of: session)
         takeStreamEvents(line, session)
         // A write without output may still unblock a stream, so stop only after two in a row.
         var idleCalls = 0

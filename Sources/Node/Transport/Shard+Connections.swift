@@ -209,6 +209,13 @@ extension Shard {
         }
     }
 
+    mutating func clearDeadline(_ line: Line, _ meaning: Connection.Deadline) {
+        line.deadlineMeaning = meaning
+        line.deadlineMs = .max
+        line.timerMs = .max
+        transport.timers.cancel(line.number)
+    }
+
     mutating func expireTimers() {
         transport.timers.advance(to: turn.nowMs)
         while let index = transport.timers.nextExpired() {
@@ -256,6 +263,7 @@ extension Shard {
         if line.flags.contains(.peerEnded) { return close(line) }
         releaseInput(line)
         line.state = .lingering
+        line.turnBytes = 0
         transport.finishSending(line)
         if line.flags.contains(.receivePaused) {
             line.flags.remove(.receivePaused)

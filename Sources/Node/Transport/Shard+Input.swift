@@ -24,10 +24,7 @@ extension Shard {
         case .open:
             if line.isEventStream {
                 // A stream takes no requests, so what its client sends is discarded.
-                line.lingered &+= UInt32(truncatingIfNeeded: count)
-                if line.lingered > ShardSettings.lingerBytesMax {
-                    close(line)
-                }
+                discard(count, of: line)
             } else if line.input.count == 0, mayServe(line) {
                 let used = unsafe serve(line, UnsafePointer(bytes), count: count)
                 if used == count, isOnlySending(line) { return }
@@ -37,11 +34,16 @@ extension Shard {
                 unsafe keep(line, bytes, count: count)
                 advance(line)
             }
-        case .lingering:
-            line.lingered &+= UInt32(truncatingIfNeeded: count)
-            if line.lingered > ShardSettings.lingerBytesMax { close(line) }
+        case .lingering: discard(count, of: line)
         case .free, .closing: break
         }
+    }
+
+    /// A connection that serves no more requests gets no new share, so its debt adds up.
+    @inline(never)
+    private mutating func discard(_ count: Int, of line: Line) {
+        line.turnBytes = min(line.turnBytes, 0) &- Int32(truncatingIfNeeded: count)
+        if line.turnBytes < -ShardSettings.lingerBytesMax { close(line) }
     }
 
     /// Whether the connection only has replies to send. Then `settle` can be skipped now: it is

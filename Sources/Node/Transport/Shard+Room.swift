@@ -182,11 +182,7 @@ extension Shard {
         guard let worst else { return }
         let line = transport.line(worst)
         // An HTTP/2 client opens streams faster than they could be closed one by one.
-        if wantsBlocks, let layer = unsafe line.layer,
-            case .stream(_, let carrier) = unsafe layer.pointee.kind
-        {
-            return close(transport.line(carrier))
-        }
+        if wantsBlocks, let carrier = transport.carrier(of: line) { return close(carrier) }
         close(line)
     }
 

@@ -1,4 +1,5 @@
 import Compression
+import HTTP2
 import Keyspace
 import Machine
 import Synchronization
@@ -52,6 +53,10 @@ import Synchronization
 
     /// HTTP/2 connections with frames to send.
     var carriers: IndexQueue
+    /// The HTTP/2 stream of each line that has `streamLayer`.
+    var streams: [HTTP2Stream?] = []
+    let streamLayer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
+    let frameBuffer = HTTP2FrameBuffer()
     /// The certificate, if there is one.
     let certificates: Certificates?
     /// Scratch buffers for decrypted input and for outgoing frames. Their contents are valid within
@@ -68,6 +73,8 @@ import Synchronization
     var acceptRetryMs: UInt64? = nil
     /// The shard accepts no more connections and requests.
     var isDraining = false
+    /// The lines that the drain has not reached yet.
+    var undrained: Range<UInt32> = 0..<0
     /// When the next check for stalled connections is due.
     var stalledCheckMs: UInt64 = 0
 
@@ -119,6 +126,7 @@ import Synchronization
         unsafe frameRoom = .allocate(byteCount: BlockPool.blockBytes, alignment: 16)
         unsafe listenerFDs = .allocate(capacity: Self.listenersMax)
         unsafe listenerFDs.initialize(repeating: -1, count: Self.listenersMax)
+        unsafe streamLayer.initialize(to: Layer(.stream))
     }
 
     // MARK: Slots

@@ -164,7 +164,6 @@ extension Shard {
                 unsafe live.subscribers.topics.subscription(previous).pointee.nextOfStream = next
             }
             if next == TopicIndex.none { unsafe stream.pointee.lastSubscription = previous }
-            unsafe stream.pointee.subscriptionCount -= 1
             unsafe forget(listener, stream)
             return true
         }

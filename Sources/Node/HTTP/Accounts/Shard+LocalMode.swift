@@ -53,9 +53,7 @@ extension Shard {
     /// The streams of an HTTP/2 connection share its cached result.
     @inline(never)
     private mutating func askWhetherOwnUser(_ line: Line) -> Bool {
-        if let layer = unsafe line.layer, case .stream(_, let carrier) = unsafe layer.pointee.kind {
-            return isOwnUser(transport.line(carrier))
-        }
+        if let carrier = transport.carrier(of: line) { return isOwnUser(carrier) }
         do throws(SystemError) {
             return try PeerUser.isOwn(transport.fd(of: line))
         } catch {
