@@ -74,16 +74,41 @@ final class AuditScan {
             name.put(record.space.rawValue)
             name.put(table)
             name.put(unsafe Array(record.key))
-            var sum: UInt64 = 0
+            var (sum, stamp) = (UInt64(0), record.stamp)
             if !entry.isTombstone, !record.isExpired(at: scope.expiryMs) {
                 let seed = record.stamp.rawValue ^ UInt64(truncatingIfNeeded: record.expiresAt)
                 sum = unsafe name.bytes.withUnsafeBytes { unsafe Self.hash($0, seed) }
-                sum = unsafe Self.hash(record.value, sum) | 1
+                sum = unsafe Self.hash(record.value, of: record.valueKind, sum) | 1
+                // Each node drops expired fields by itself, and the stamp stays. Such a hash counts
+                // as too new to compare.
+                let endMs =
+                    record.valueKind == .hash ? unsafe Members(record.value).earliestEndMs : 0
+                if endMs != 0, endMs <= scope.expiryMs { stamp = Stamp(rawValue: .max) }
             }
             let isSpread = map?.isSpread(record.space, table: table) ?? false
             let bucket = Audit.bucket(slot: record.slot, isSpread: isSpread)
-            return (name.bytes, Audit.Row(bucket: bucket, stamp: record.stamp, sum: sum))
+            return (name.bytes, Audit.Row(bucket: bucket, stamp: stamp, sum: sum))
         }
+    }
+
+    /// Only the contents of a collection count. Its layout and its spare room differ between nodes.
+    private static func hash(_ value: UnsafeRawBufferPointer, of kind: ValueKind, _ seed: UInt64)
+        -> UInt64
+    {
+        if kind == .list, unsafe ListForm.isValid(value) {
+            let list = unsafe ListForm(value)
+            var elements: [UInt8] = []
+            list.append(0..<list.used, to: &elements)
+            return unsafe elements.withUnsafeBytes { unsafe hash($0, seed) }
+        }
+        guard kind.hasMembers else { return unsafe hash(value, seed) }
+        let members = unsafe Members(value)
+        var sum = seed
+        members.each(0..<members.count) {
+            let numbers = $0.score.bitPattern ^ UInt64(bitPattern: $0.endMs)
+            sum &+= unsafe hash($0.value, hash($0.name, seed ^ numbers))
+        }
+        return sum
     }
 
     /// The same on every node, unlike the hashes of the keyspace.
