@@ -71,7 +71,7 @@ final class GuestLink {
     let node: Origin
     let settings: GuestSettings
     /// Stands for the stamps of the keys that the guest watches. No record has such a stamp.
-    let watchMark: UInt64
+    var watchMark: UInt64
     var flow: Flow?
     var sent: ArraySlice<Sent> = []
     var replies = ReplySplitter()

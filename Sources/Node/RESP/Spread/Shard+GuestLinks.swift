@@ -220,6 +220,8 @@ extension Shard {
         _ request: PassedRequest, from guest: GuestLink, _ passing: PassedCommands
     ) {
         guard request.group != nil else { return request.finish(&self, GuestTalk.elsewhere) }
+        // A WATCH may go to another guest now, so an EXEC must not rely on this one.
+        guest.watchMark = .max - passing.nextSerial()
         if request.isWatched {
             return request.finish(&self, RESPText.nullArray(version: guest.settings.version))
         }
