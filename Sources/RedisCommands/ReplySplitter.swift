@@ -6,12 +6,25 @@ public struct ReplySplitter {
     private var start = 0
     private var at = 0
     private var valuesLeft = 1
+    private var substitute: [UInt8]?
 
     public init() {}
 
     public var byteCount: Int { bytes.count }
 
+    /// How much has arrived of a reply that is not whole. A push and a dropped reply count as 0.
+    public var partialCount: Int {
+        substitute != nil || bytes[start...].first == UInt8(ascii: ">") ? 0 : bytes.count - start
+    }
+
+    /// Keeps no more of the reply that has arrived in part. `reply` comes out in its place.
+    public mutating func dropPartial(for reply: [UInt8]) {
+        let dropped = min(at, bytes.count)
+        (bytes, start, at, substitute) = (Array(bytes[dropped...]), 0, at - dropped, reply)
+    }
+
     public mutating func feed(_ more: [UInt8]) {
+        if let substitute { dropPartial(for: substitute) }
         bytes.removeFirst(start)
         (start, at) = (0, at - start)
         bytes += more
@@ -34,7 +47,8 @@ public struct ReplySplitter {
             valuesLeft -= 1
         }
         guard at <= bytes.count else { return nil }
-        let reply = start == 0 && at == bytes.count ? bytes : Array(bytes[start..<at])
+        let isAll = start == 0 && at == bytes.count
+        let reply = substitute.take() ?? (isAll ? bytes : Array(bytes[start..<at]))
         (start, valuesLeft) = (at, 1)
         if at == bytes.count { (bytes, start, at) = ([], 0, 0) }
         return reply

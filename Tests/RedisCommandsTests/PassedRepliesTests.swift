@@ -22,6 +22,24 @@ import Testing
         }
     }
 
+    @Test func `a dropped reply takes no memory and the next one is whole`() {
+        let value = "$99\r\n" + String(repeating: "\n", count: 99) + "\r\n"
+        let bytes = Array("*2\r\n\(value)\(value)+OK\r\n".utf8)
+        for cut in 1..<bytes.count - 5 {
+            var (splitter, found) = (ReplySplitter(), [[UInt8]]())
+            splitter.feed(Array(bytes[..<cut]))
+            #expect(splitter.next() == nil)
+            #expect(splitter.partialCount == cut)
+            splitter.dropPartial(for: [1])
+            for byte in bytes[cut...] {
+                splitter.feed([byte])
+                while let reply = splitter.next() { found.append(reply) }
+                #expect(splitter.byteCount < 8)
+            }
+            #expect(found == [[1], Array("+OK\r\n".utf8)])
+        }
+    }
+
     private func cursor(_ number: UInt64, _ leaders: [UInt8]) throws -> SpreadCursor {
         let read = unsafe Array("\(number)".utf8).withUnsafeBytes {
             unsafe SpreadCursor($0, leaders: leaders)

@@ -70,6 +70,9 @@ struct PassedAnswer {
     var body: [UInt8]
     /// Set on arrival, in place of `extras.quotaOwner`.
     var usage: Quota.Amount? = nil
+
+    /// Nothing has changed. The body may still be long: that of a 412 is the record.
+    var isRefusal: Bool { (400..<500).contains(status.rawValue) }
 }
 
 extension Packer {

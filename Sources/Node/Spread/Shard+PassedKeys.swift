@@ -47,6 +47,7 @@ extension Shard {
         guest.phase = .streaming
         let key = PassedKey(name, flow, guest)
         flow.handler = { shard, flow, event in
+            if case .room = event { return shard.proceed(key) }
             guard case .message(let bytes, _) = event else {
                 return shard.guest(guest, takes: event)
             }
@@ -79,7 +80,9 @@ extension Shard {
                 refuse(key.flow)
                 return close(key.guest)
             }
-            guard !key.isRefusing, !key.isHeld, let work = key.queue.first else { return }
+            guard !key.isRefusing, !key.isHeld, key.flow.hasRoom, let work = key.queue.first else {
+                return
+            }
             if let token = work.token {
                 key.queue[key.queue.startIndex].token = nil
                 return afterWrite(token: token, hold(key))
@@ -134,11 +137,18 @@ extension Shard {
         // The cluster has nothing to agree on for these, and they wait for no home.
         let line = work.kind == .publish || work.kind == .listeners ? nil : key.guest
         let isAgreed = line != nil && needsAgreement(work)
+        let isRead = work.kind == .get
         let submitted = submit(work, from: line, mayPass: false) { shard in
             let step = UnsafeMutablePointer<PassedAnswerStep>.allocate(capacity: 1)
             unsafe step.initialize { shard, answer in
                 key.runningCount -= 1
-                shard.answer(answer, key, number: number, isAgreed: isAgreed)
+                if isRead || answer.isRefusal, !shard.mayPropose(bytes: answer.body.count) {
+                    var outcome = Outcome.error(.serviceUnavailable, Outcome.tooMuchHeld)
+                    outcome.extras.retryAfterS = 1
+                    shard.answer(outcome, key, number: number)
+                } else {
+                    shard.answer(answer, key, number: number, isAgreed: isAgreed)
+                }
                 shard.proceed(key)
             }
             key.runningCount += 1
@@ -148,9 +158,9 @@ extension Shard {
         case .done(let outcome): answer(outcome, key, number: number)
         case .busy: key.isRefusing = true
         case .pending:
-            if key.guest.flags.contains(.awaitsHome) || (isAgreed && !store.isStrong(work.table)) {
-                key.isHeld = true
-            }
+            // Reads that wait for memory would all be answered, however full the flow is.
+            let holds = isAgreed ? !store.isStrong(work.table) : isRead
+            if holds || key.guest.flags.contains(.awaitsHome) { key.isHeld = true }
         }
     }
 

@@ -170,7 +170,7 @@ extension Shard {
         clientMemory.release(request.bytes.count)
         let (token, answer) = (from.takeStamp(), takeAnswer(&from))
         // A client that does not read must not pile up long answers.
-        guard request.isWrite || mayPropose(bytes: answer.body.count) else {
+        guard request.isWrite && !answer.isRefusal || mayPropose(bytes: answer.body.count) else {
             return refuse(request.ticket, Outcome.tooMuchHeld)
         }
         if request.isWrite { noteWrite(token, in: group) }

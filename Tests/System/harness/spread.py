@@ -67,6 +67,13 @@ class Member(Node):
         with closing(self.redis()) as redis:
             return redis(*words)
 
+    def peak_mib(self):
+        """The most memory that the node has had since the last call."""
+        with open(f"/proc/{self.process.pid}/status") as status, open(f"/proc/{self.process.pid}/clear_refs", "w") as reset:
+            peak = int(status.read().split("VmHWM:")[1].split()[0]) >> 10
+            reset.write("5")
+        return peak
+
     def map(self):
         return self.ask("GET", "/membership?map=1").json
 

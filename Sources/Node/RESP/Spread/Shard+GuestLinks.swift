@@ -23,6 +23,10 @@ extension Shard {
             "UNCONFIRMED The key's node has fallen silent: the write may still take effect")
     }
 
+    private static var droppedReply: [UInt8] {
+        RESPText.error("ERR The command has run, but this node has no memory for its reply")
+    }
+
     func settings(of session: UnsafeMutablePointer<RESPSession>) -> GuestSettings {
         let (context, options) = unsafe (session.pointee.context, session.pointee.tracking?.options)
         var tracking = GuestSettings.Tracking.off
@@ -159,11 +163,38 @@ extension Shard {
                 guest.held = nil
                 take(reply, from: guest, passing)
             }
-            if guest.replies.byteCount > ReplyMemory.copiedBytesMax {
-                guest.held = guest.held ?? HeldBytes(countedIn: clientMemory)
-                _ = guest.held?.grow(by: bytes.count, isNeeded: true)
-            }
+            holdPartialReply(of: guest)
+            if guest.flow?.isPaused == false { pace(guest, passing) }
         }
+    }
+
+    /// A reply may name one long value a thousand times, so the holder's memory does not bound it.
+    private mutating func holdPartialReply(of guest: GuestLink) {
+        let count = guest.replies.partialCount
+        guard count > ReplyMemory.copiedBytesMax else { return }
+        let held = guest.held ?? HeldBytes(countedIn: clientMemory)
+        guest.held = held
+        let writes = guest.sent.first?.request.writes == true
+        replyMemory.dropUnusedTexts(for: count - held.count)
+        if held.grow(by: count - held.count, isNeeded: writes && count <= Self.passedBytesMax) {
+            return
+        }
+        replyMemory.callForRoom()
+        guest.held = nil
+        guest.replies.dropPartial(for: writes ? Self.droppedReply : RESPTransaction.outOfRoom)
+    }
+
+    /// Takes no more replies while the client's output is full.
+    private mutating func pace(_ guest: GuestLink, _ passing: PassedCommands) {
+        guard let flow = guest.flow else { return }
+        let line = transport.line(passing.line)
+        guard line.flags.contains(.sendInFlight), line.blockCount >= ShardSettings.outputBlocksMax
+        else {
+            if flow.isPaused { resume(flow) }
+            return
+        }
+        pause(flow)
+        after(ms: 1) { $0.pace(guest, passing) }
     }
 
     private mutating func take(_ reply: [UInt8], from guest: GuestLink, _ passing: PassedCommands) {

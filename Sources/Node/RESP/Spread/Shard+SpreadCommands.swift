@@ -9,7 +9,7 @@ import Wire
 extension Shard {
     /// The shard does nothing else while it splits a command.
     private static var splitKeysMax: Int { 16_384 }
-    private static var passedBytesMax: Int { 128 << 20 }
+    static var passedBytesMax: Int { 128 << 20 }
 
     static var holdersDown: StaticString { "CLUSTERDOWN No node that holds this key is alive" }
 
