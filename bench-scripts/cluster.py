@@ -43,7 +43,7 @@ from harness.ports import free_port  # noqa: E402
 BINARY = os.environ.get("NEEDLETAIL", os.path.join(top, ".build/release/needletail"))
 ENGINE = os.path.join(top, ".build/engine/nats-server")
 IS_SMOKE = "--smoke" in sys.argv
-SECONDS, SHARE, DRAIN_SECONDS = (1, 50, 4) if IS_SMOKE else (5, 1, 40)
+SECONDS, SHARE, DRAIN_SECONDS = (1, 50, 4) if IS_SMOKE else (3, 1, 40)
 IS_REALTIME = os.environ.get("REALTIME") == "1"
 VALUE = "x" * 500
 now = time.perf_counter

@@ -23,7 +23,7 @@
 #   DIR          where the data is kept while measuring                             (a new folder in $TMPDIR)
 #   BASELINE     a needletail without a log; without one, this with --fsync no stands for it
 #   IO           needletail's driver                                                (auto)
-#   REALTIME=1, SERVER_CPUS, CLIENT_CPUS, NEEDLETAIL, BENCH                         as in get.sh
+#   REALTIME=1, SERVER_CPUS, CLIENT_CPUS, NEEDLETAIL, BENCH                         as in servers.sh
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh

@@ -6,14 +6,14 @@
 # round and their median stands. Server CPU per request stands beside: where the generator is the
 # one at its limit, it is the honest figure.
 #
-#   bench-scripts/keys.sh            everything, about three minutes; `KEYS=N bench-scripts/get.sh` too
+#   bench-scripts/keys.sh            everything, about three minutes
 #
 #   KEYS, SIZE    how many records, and what their values' JSON takes       (100000, 348)
 #   ROUNDS, SECONDS_EACH   runs of each target and depth, their seconds     (3, 2)
 #   CONNECTIONS   open at once                                              (64)
 #   IO            the driver: uring or epoll                                (uring)
 #   HOPS=0        leaves out counting a hop's instructions under callgrind  (1)
-#   SERVER_CPUS, CLIENT_CPUS, REALTIME, NEEDLETAIL, BENCH   as for get.sh
+#   SERVER_CPUS, CLIENT_CPUS, REALTIME, NEEDLETAIL, BENCH   as in servers.sh
 #
 # Ends with PASS or FAIL for each bar; exits 3 when one failed.
 set -euo pipefail

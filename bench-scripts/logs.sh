@@ -14,7 +14,7 @@
 #   LOGS, RATE    of follow; it needs a few more open files than LOGS               (10000, 2000)
 #   PIPELINE      requests that a connection sends together                        (1)
 #   ROUNDS, SECONDS_EACH                                                            (3, 5)
-#   REALTIME=1, SERVER_CPUS, CLIENT_CPUS, NEEDLETAIL, BENCH                         as in get.sh
+#   REALTIME=1, SERVER_CPUS, CLIENT_CPUS, NEEDLETAIL, BENCH                         as in servers.sh
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh

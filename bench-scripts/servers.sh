@@ -3,12 +3,20 @@
 # Before sourcing: nothing. After: `$temp`, a folder that goes at the end; `refuse`, `need`,
 # `free_ports`, `start`, `stop`, `group`, and `start_…` for each server. Whatever was started is
 # ended at the end, by its process id.
+#
+# Settings that all scripts share:
+#
+#   NEEDLETAIL                 the server                              (.build/release/needletail)
+#   BENCH                      the load generator                      (needletail-bench beside it)
+#   SERVER_CPUS, CLIENT_CPUS   where both sides run                    (0, 1)
+#   REALTIME=1                 gives both sides real-time priority, for a machine that is not quiet
+#   VALKEY, NTFY               these peers' servers                    (in PATH, or from conda-forge)
 
 export LC_ALL=C
 SERVER_CPUS=${SERVER_CPUS:-0}
 CLIENT_CPUS=${CLIENT_CPUS:-1}
 NEEDLETAIL=${NEEDLETAIL:-.build/release/needletail}
-BENCH=${BENCH:-.build/release/needletail-bench}
+BENCH=${BENCH:-$NEEDLETAIL-bench}
 ready_seconds_max=${ready_seconds_max:-30}
 # With a single CPU both sides share it, and the figures say little; but they are made.
 if (($(nproc) < 2)); then SERVER_CPUS=0 CLIENT_CPUS=0; fi
@@ -37,6 +45,22 @@ need() {
     "${apt[@]}" install -qq -y --no-install-recommends "${@:2}" >/dev/null 2>&1 ||
         { "${apt[@]}" update -qq && "${apt[@]}" install -qq -y --no-install-recommends "${@:2}"; } >/dev/null ||
         refuse "could not install ${*:2}"
+}
+
+# need_peer VARIABLE PROGRAM: Debian 12 lacks these, and conda-forge has them under the same names.
+need_peer() {
+    local -n path=$1
+    local folder=$PWD/.build/peers/$2
+    path=${path:-$(command -v "$2" || echo "$folder/bin/$2")}
+    [[ ! -x $path ]] || return 0
+    command -v micromamba >/dev/null || refuse "$2 is missing: name it in $1, or install micromamba"
+    echo "$script: installing $2" >&2
+    micromamba create -q -y -p "$folder" -c conda-forge "$2" >/dev/null || refuse "could not install $2"
+    path=$folder/bin/$2
+}
+
+machine() {
+    echo "$(nproc) CPUs ($(awk -F ': ' '/^model name/ { print $2; exit }' /proc/cpuinfo)), Linux $(uname -r | cut -d. -f1,2)"
 }
 
 need_needletail() { [[ -x $NEEDLETAIL ]] || refuse "$NEEDLETAIL is missing: ./dev build"; }
@@ -94,7 +118,7 @@ keep_memory() {
     for features in /sys/bus/virtio/drivers/virtio_balloon/virtio*/features; do
         [[ ! -f $features || $(cut -c6 "$features") != 1 ]] || reports=1
     done
-    ((reports)) || return 0
+    ((reports && most)) || return 0
     free=$(awk '/^MemAvailable/ { print int($2 / 2048) }' /proc/meminfo)
     # shellcheck disable=SC2016
     python3 -c '
@@ -189,9 +213,6 @@ group_words() {
     echo "cgroup v$(cgroup_version): $text"
 }
 
-# The group by the path that needletail-bench's --cgroup takes.
-group_path() { echo "/needletail-bench-$$-$1"; }
-
 end_group() {
     local directory
     for directory in ${groups[$1]:-}; do
@@ -263,12 +284,13 @@ NGINX
 
 need_nchan() { need /usr/lib/nginx/modules/ngx_nchan_module.so nginx-light libnginx-mod-nchan; }
 
-# The newest message is kept, as a key's state is; a channel is there as soon as it is asked for.
+# start_nchan NAME [--group G] [DIRECTIVES]: it keeps the newest message, as a node keeps a key's state.
 start_nchan() {
     local name=$1 limits=()
     shift
-    [[ ${1:-} == --group ]] && limits=(--group "$2")
-    start_nginx "$name" "${limits[@]}" 'location ~ ^/sub/(.+)$ {
+    [[ ${1:-} == --group ]] && { limits=(--group "$2"); shift 2; }
+    start_nginx "$name" "${limits[@]}" "${1:-}"'
+        location ~ ^/sub/(.+)$ {
             nchan_subscriber eventsource; nchan_channel_id $1; nchan_message_buffer_length 1;
             nchan_eventsource_ping_interval 0; nchan_subscriber_first_message newest;
         }
@@ -277,12 +299,19 @@ start_nchan() {
             client_body_buffer_size 64k;
         }'
 }
-nchan_words=(--subscribe-path '/sub/{key}' --publish-path '/pub/{key}' --publish-method POST --body raw)
 
-start_floor() {
+# start_ntfy NAME [--group G] [OPTIONS…]: without its limits for one visitor, and with its default cache in memory.
+start_ntfy() {
     local name=$1 limits=()
     shift
-    [[ ${1:-} == --group ]] && limits=(--group "$2")
-    [[ -x .build/floor-push ]] || Benchmarks/Floor/build
-    start "$name" "${limits[@]}" .build/floor-push "${port[$name]}"
+    [[ ${1:-} == --group ]] && { limits=(--group "$2"); shift 2; }
+    start "$name" "${limits[@]}" "$NTFY" serve --listen-http "127.0.0.1:${port[$name]}" --log-level error \
+        --global-topic-limit 1000000 --visitor-subscription-limit 1000000 \
+        --visitor-request-limit-exempt-hosts 127.0.0.0/8 "$@"
+}
+
+# start_valkey NAME [OPTIONS…]: without persistence, unless the options ask for it.
+start_valkey() {
+    mkdir -p "$temp/data.$1"
+    start "$1" "$VALKEY" --port "${port[$1]}" --bind 127.0.0.1 --dir "$temp/data.$1" --save '' "${@:2}"
 }

@@ -1,320 +1,333 @@
 #!/bin/bash
-# Needletail beside what people would use instead: the same work, in one run, interleaved.
+# Needletail beside what people would use instead: the same work from the same client, in interleaved rounds.
 #
-# redis-server, nginx, nginx with nchan, memcached and etcd, each only where it does the same work:
-# nginx answers a constant where needletail answers a stored record, redis keeps its log as
-# needletail does (each second), etcd syncs each write as needletail does with --fsync always,
-# memcached keeps the same records in memory. Every server has one CPU and the generator, which is
-# needletail-bench for all of them, another. Medians over the rounds; ratios within a round. What is
-# missing is installed. About ten minutes.
+# Each server has one CPU and the client another. Needletail always writes its journal, and syncs it each second
+# unless the work says otherwise. Missing peers are installed. About six minutes.
 #
 #   bench-scripts/versus.sh
-#   WORK="get resp" ROUNDS=5 bench-scripts/versus.sh
-#   bench-scripts/graph Benchmarks/results/….json >docs/versus.svg
+#   WORK="http redis" ROUNDS=5 bench-scripts/versus.sh
 #
-#   WORK          of: get resp durable memory restart push                         (all)
+#   WORK          of these                                                         (all)
+#                   push      events to listeners, beside nginx with Nchan and ntfy; neither writes to a disk
+#                   idle      the memory of a listener, beside the same two; it needs a control group
+#                   http      GET, also over TLS and HTTP/2, beside nginx, which answers a constant
+#                   redis     Redis' commands, beside Valkey with its append-only file and without persistence
+#                   records   memory, disk and restart, beside Valkey
+#                   synced    writes with --fsync always, beside etcd through its JSON gateway
 #   ROUNDS        of each run                                                      (3)
-#   SECONDS_EACH  of one run; push takes three times that                          (5)
-#   RECORDS, SIZE of memory and restart: records, and bytes of a value             (100000, 348)
-#   LISTENERS     of push                                                          (5000)
-#   OUT           the result            (Benchmarks/results/<date>-<cpu>.json)
-#   IO            needletail's driver                                              (auto)
-#   REALTIME=1, SERVER_CPUS, CLIENT_CPUS, NEEDLETAIL, BENCH                        as in get.sh
+#   SECONDS_EACH  of one run; push takes twice that                                (2)
+#   RECORDS       of `records`                                                     (100000)
+#   LISTENERS     of `push` and `idle`                                             (5000)
+#   OUT           the result, which bench-scripts/graph draws                      (bench-results/versus.json)
+#
+# servers.sh has the settings that all scripts share.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-# What was asked for otherwise than by default stands in the result's command.
-given=
-for name in WORK ROUNDS SECONDS_EACH RECORDS SIZE LISTENERS IO REALTIME SERVER_CPUS CLIENT_CPUS; do
-    [[ ${!name:-} ]] && given+="$name='${!name}' "
-done
 . bench-scripts/servers.sh
 
-WORK=${WORK:-get resp durable memory restart push}
+works="push idle http redis records synced"
+WORK=${WORK:-$works}
 ROUNDS=${ROUNDS:-3}
-SECONDS_EACH=${SECONDS_EACH:-5}
+SECONDS_EACH=${SECONDS_EACH:-2}
 RECORDS=${RECORDS:-100000}
-SIZE=${SIZE:-348}
 LISTENERS=${LISTENERS:-5000}
-IO=${IO:-auto}
+OUT=${OUT:-bench-results/versus.json}
+# Fifty words.
+size=348
 (($# == 0)) || refuse "takes no arguments; its settings are in the environment, see its first lines"
-for work in $WORK; do
-    [[ $work =~ ^(get|resp|durable|memory|restart|push)$ ]] || refuse "no work is called $work"
-done
+for work in $WORK; do [[ " $works " == *" $work "* ]] || refuse "no work is called $work"; done
 [[ $ROUNDS =~ ^[1-9][0-9]?$ && $SECONDS_EACH =~ ^[1-9][0-9]?$ ]] ||
     refuse "ROUNDS and SECONDS_EACH are numbers from 1 to 99"
-does() { [[ " $WORK " == *" $1 "* ]]; }
-cpu=$(awk -F ': ' '/^model name/ { print $2; exit }' /proc/cpuinfo)
-OUT=${OUT:-bench-results/$(date -u +%F)-$(tr -cs 'A-Za-z0-9\n' - <<<"$cpu" | sed 's/^-*//; s/-*$//').json}
 
 need_bench
 need_needletail
 need curl curl
-if does get; then need nginx nginx-light; fi
-if does resp || does memory || does restart; then need redis-server redis-server; fi
-if does memory; then need memcached memcached; fi
-if does durable; then need etcd etcd-server; fi
-if does push; then need_nchan; fi
-
-read -r port[needletail] port[nginx] port[nchan] port[redis] port[memcached] port[etcd] etcd_peer < <(free_ports 7)
+read -r port[needletail] port[nginx] port[nchan] port[ntfy] port[valkey] port[valkey-aof] port[etcd] second_port \
+    < <(free_ports 8)
 keep_memory
-say() { echo "$script: $*" >&2; }
-rows=$temp/rows
-touch "$rows"
-# row WORK SERVER FIGURE UNIT BETTER VALUE: BETTER is more or less.
-row() { printf '%s\t%s\t%s\t%s\t%s\t%s\n' "$@" >>"$rows"; }
+"$NEEDLETAIL" cert --out "$temp" >/dev/null
+our_tls=(--tls-cert "$temp/cert.pem" --tls-key "$temp/key.pem")
+nginx_tls="listen 127.0.0.1:$second_port ssl http2 backlog=4096; ssl_protocols TLSv1.3;
+    ssl_certificate $temp/cert.pem; ssl_certificate_key $temp/key.pem;"
+short=(--duration "$SECONDS_EACH" --warmup 300ms)
 
-# measure WORK SERVER ARGUMENTS…: one run, its rows of rate, latency and processor time.
-measure() {
-    local work=$1 server=$2
-    shift 2
-    bench "$@" --pid "${pid[$server]}" --quiet --json >"$temp/run" || fail "$work of $server could not be run"
-    python3 - "$temp/run" "$work" "$server" >>"$rows" <<'PYTHON'
-import json, sys
-file, work, server = sys.argv[1:]
-result = json.load(open(file))
-f, l = result["figures"], result["latencies_ns"]
-def row(figure, unit, better, value): print(work, server, figure, unit, better, value, sep="\t")
-if result["command"] == "push":
-    wrong = sum(f.get(n, 0) for n in ("missed", "duplicates", "out_of_order", "behind_at_end"))
-    row("p50", "us", "less", l["by the kernel"]["p50"] / 1e3)
-    row("p99", "us", "less", l["by the kernel"]["p99"] / 1e3)
-    row("last", "us", "less", l["by the kernel, last"]["p50"] / 1e3)
-    row("faults", "", "less", wrong)
-else:
-    if f.get("replies_2xx", 0) < f["requests"] * 0.999: sys.exit(f"{work} of {server} gave errors: its figures mean nothing")
-    latency = l.get("latency") or l.get("write")
-    row("rate", "/s", "more", f["rate"])
-    row("p50", "us", "less", latency["p50"] / 1e3)
-    row("p99", "us", "less", latency["p99"] / 1e3)
-row("server cpu", "us", "less", f["server.cpu_user"] + f["server.cpu_system"])
-PYTHON
-}
-http=127.0.0.1:${port[needletail]}
+# --- taking figures -----------------------------------------------------------------------------
+
+# row WORK SERVER FIGURE VALUE: bench-scripts/graph knows the figures and their units.
+row() { printf '%s\t%s\t%s\t%s\n' "$@" >>"$temp/rows"; }
+# version PEER COMMAND…
+version() { echo "$1 $("${@:2}" 2>&1 | grep -oE '[0-9]+\.[0-9]+\.[0-9]+' | tail -n 1)" >>"$temp/versions"; }
+at() { echo "127.0.0.1:${port[$1]}"; }
 rounds() { seq 1 "$ROUNDS"; }
-short=(--duration "$SECONDS_EACH" --warmup 1s --connections 64)
-answers_resp() { bench resp "$http" --command ping --requests 1 --connections 1 --timeout 1s --quiet --json 2>/dev/null |
-    python3 -c 'import json,sys; sys.exit(json.load(sys.stdin)["figures"].get("replies_2xx", 0) != 1)' 2>/dev/null; }
+client() { taskset -c "$CLIENT_CPUS" "${realtime[@]}" "$@"; }
+resident() { awk '/VmRSS/ { print $2 * 1024 }' "/proc/${pid[$1]}/status"; }
+spent_ns() { cat "/proc/${pid[$1]}"/task/*/schedstat | awk '{ sum += $1 } END { printf "%.0f", sum }'; }
+# per_request SERVER BEFORE REQUESTS: microseconds of its processor since `spent_ns` said BEFORE.
+per_request() { awk -v ns=$(($(spent_ns "$1") - $2)) -v requests="$3" 'BEGIN { print ns / requests / 1000 }'; }
 
-start_redis() { # with a log that is synced each second, as ours is
-    rm -rf "$temp/redis"
-    mkdir "$temp/redis"
-    start redis redis-server --port "${port[redis]}" --bind 127.0.0.1 --dir "$temp/redis" --save '' \
-        --appendonly "$1" --appendfsync everysec --auto-aof-rewrite-percentage 0
+# Ends all servers and deletes their data.
+clear_away() {
+    local name
+    for name in "${!port[@]}"; do
+        stop "$name"
+        rm -rf "$temp/data.$name"
+    done
+    dir=()
 }
 
-if does get; then
-    start_needletail needletail --shards 1 --io "$IO"
-    # What a record with a value of that size comes to, so that nginx's body has it too.
-    sign_in needletail
-    bench get "$http" "${auth[@]}" --keys 1000 --size "$SIZE" --fill --requests 1 --connections 1 --quiet >/dev/null
-    body=$(curl -s "http://$http/bench/key/key00000001" | wc -c)
-    start_nginx nginx "location / { return 200 \"$(head -c "$body" /dev/zero | tr '\0' x)\"; }"
-    for round in $(rounds); do
-        for depth in 1 16; do
-            say "get, P$depth, round $round"
-            measure "GET, P$depth" needletail get "$http" --keys 1000 --pipeline $depth "${short[@]}"
-            measure "GET, P$depth" nginx get "127.0.0.1:${port[nginx]}/x" --pipeline $depth "${short[@]}"
-        done
-    done
-    stop needletail
-    stop nginx
-fi
-
-if does resp; then
-    start_needletail needletail --shards 1 --io "$IO"
-    if answers_resp; then
-        start_redis yes
-        for round in $(rounds); do
-            for depth in 1 16; do
-                for command in set get; do
-                    say "resp $command, P$depth, round $round"
-                    for server in needletail redis; do
-                        measure "RESP ${command^^}, P$depth" $server resp "127.0.0.1:${port[$server]}" --command $command \
-                            --keys 10000 --size "$SIZE" --pipeline $depth "${short[@]}"
-                    done
-                done
-            done
-        done
-        stop redis
-    else
-        say "resp: not served yet, left out"
-    fi
-    stop needletail
-fi
-
-if does durable; then
-    mkdir -p "$temp/durable"
-    dir[needletail]=$temp/durable/needletail
-    mkdir -p "${dir[needletail]}"
-    start_needletail needletail --shards 1 --io "$IO" --fsync always
-    sign_in needletail
-    start etcd etcd --data-dir "$temp/durable/etcd" --listen-client-urls "http://127.0.0.1:${port[etcd]}" \
-        --advertise-client-urls "http://127.0.0.1:${port[etcd]}" --listen-peer-urls "http://127.0.0.1:$etcd_peer" --log-level error
-    # etcd takes keys and values in base64; any text of the right length is some.
-    value=$(head -c "$SIZE" /dev/zero | tr '\0' x | base64 -w0)
-    for round in $(rounds); do
-        for connections in 1 50; do
-            say "durable, $connections connections, round $round"
-            words=(--duration "$SECONDS_EACH" --warmup 1s --connections $connections --keys 10000)
-            measure "synced PUT, $connections connections" needletail put "$http" "${auth[@]}" --size "$SIZE" "${words[@]}"
-            measure "synced PUT, $connections connections" etcd put "127.0.0.1:${port[etcd]}/v3/kv/put" --publish-method POST \
-                --payload "{\"key\":\"{key}=\",\"value\":\"$value\"}" "${words[@]}"
-        done
-    done
-    stop needletail
-    stop etcd
-    unset "dir[needletail]"
-fi
-
-rss() { awk '/VmRSS/ { print $2 / 1024 }' "/proc/${pid[$1]}/status"; }
-fill_words=(--keys "$RECORDS" --size "$SIZE" --words --distribution sequential --requests "$RECORDS"
-    --connections 50 --pipeline 16 --quiet)
-fill() { # every server has the same records: keys, and words for values
-    case $1 in
-        needletail)
-            sign_in needletail
-            bench put "$http" "${auth[@]}" "${fill_words[@]}" >/dev/null
-            ;;
-        redis) bench resp "127.0.0.1:${port[redis]}" --command set "${fill_words[@]}" >/dev/null ;;
-        memcached)
-            # No generator here speaks its protocol, and memory needs none: values of that length.
-            python3 - "${port[memcached]}" "$RECORDS" "$SIZE" <<'PYTHON'
-import socket, sys
-port, records, size = map(int, sys.argv[1:])
-s = socket.create_connection(("127.0.0.1", port))
-f = s.makefile("rb")
-value = b"x" * size
-for first in range(0, records, 1000):
-    s.sendall(b"".join(b"set bench:key%08d 0 0 %d\r\n%s\r\n" % (k, size, value) for k in range(first, min(first + 1000, records))))
-    for _ in range(first, min(first + 1000, records)):
-        if f.readline() != b"STORED\r\n": sys.exit("memcached did not store a record")
+# measure WORK SERVER ARGUMENTS…: one run of needletail-bench.
+measure() {
+    bench "${@:3}" --pid "${pid[$2]}" --quiet --json >"$temp/run" || fail "$1 of $2 could not be run"
+    python3 - "$temp/run" "$1" "$2" "$LISTENERS" >>"$temp/rows" <<'PYTHON'
+import json, sys
+file, work, server, listeners = sys.argv[1:]
+result = json.load(open(file))
+figures, latencies = result["figures"], result["latencies_ns"]
+def row(figure, value): print(work, server, figure, value, sep="\t")
+if figures.get("streams", int(listeners)) != int(listeners): sys.exit(f"{work}: {server} did not take all listeners")
+if result["command"] == "hold":
+    row("charged", figures["server.group_a_stream"])
+    row("resident", figures["server.rss_a_stream"])
+    sys.exit()
+if result["command"] == "push":
+    if not figures["events_heard_by_all"]: sys.exit(f"{work}: {server} delivered nothing in time")
+    if figures["deliveries"] > 2 * figures["events"]:
+        row("last", latencies["by the kernel, last"]["p50"] / 1e3)
+    else:
+        row("p50", latencies["by the kernel"]["p50"] / 1e3)
+        row("p99", latencies["by the kernel"]["p99"] / 1e3)
+    row("faults", sum(figures[name] for name in ("missed", "duplicates", "out_of_order", "behind_at_end")))
+else:
+    if figures.get("replies_2xx", 0) < figures["requests"] * 0.999: sys.exit(f"{work}: {server} gave errors")
+    row("rate", figures["rate"])
+    row("p99", (latencies.get("latency") or latencies["write"])["p99"] / 1e3)
+row("cpu", figures["server.cpu_user"] + figures["server.cpu_system"])
 PYTHON
-            ;;
+}
+
+# --- the work -----------------------------------------------------------------------------------
+
+need_pushers() {
+    need_nchan
+    need_peer NTFY ntfy
+    version nginx nginx -v
+    version Nchan dpkg-query -W libnginx-mod-nchan
+    version ntfy sh -c '"$0" --help | grep ^ntfy | cut -d, -f1' "$NTFY"
+}
+# paths SERVER: where its listeners and writers go, in $words.
+paths() {
+    case $1 in
+        needletail) words=() ;;
+        nchan) words=(--subscribe-path '/sub/{key}' --publish-path '/pub/{key}' --publish-method POST --body raw) ;;
+        ntfy) words=(--subscribe-path '/{key}/sse' --publish-path '/{key}' --publish-method POST --body raw) ;;
     esac
 }
 
-if does memory; then
-    for round in $(rounds); do
-        say "memory, round $round"
-        for server in needletail redis memcached; do
-            case $server in
-                needletail) start_needletail needletail --shards 1 --io "$IO" ;;
-                redis) start_redis no ;;
-                memcached) start memcached memcached -u nobody -l 127.0.0.1 -p "${port[memcached]}" -m 1024 -t 1 ;;
-            esac
-            fill $server
-            row "memory of $RECORDS records" $server memory MiB less "$(rss $server)"
-            stop $server
-        done
-        rm -rf "$temp/data.needletail"
-        unset "dir[needletail]"
-    done
-fi
-
-if does restart; then
-    start_needletail needletail --shards 1 --io "$IO"
-    fill needletail
-    stop needletail
-    start_redis no
-    fill redis
-    redis-cli -p "${port[redis]}" save >/dev/null
-    stop redis
-    row "disk of $RECORDS records" needletail disk MiB less "$(du -s --apparent-size -B1 "${dir[needletail]}" | awk '{ print $1 / 1048576 }')"
-    row "disk of $RECORDS records" redis disk MiB less "$(stat -c %s "$temp/redis/dump.rdb" | awk '{ print $1 / 1048576 }')"
-    redis_ready() { [[ $(redis-cli -p "$1" ping 2>/dev/null) == PONG ]]; }
-    for round in $(rounds); do
-        say "restart, round $round"
-        began=$(date +%s%N)
-        start_needletail needletail --shards 1 --io "$IO"
-        row "start with $RECORDS records" needletail start ms less $((($(date +%s%N) - began) / 1000000))
-        stop needletail
-        began=$(date +%s%N)
-        start redis --ready redis_ready redis-server --port "${port[redis]}" --bind 127.0.0.1 --dir "$temp/redis" --save '' --appendonly no
-        row "start with $RECORDS records" redis start ms less $((($(date +%s%N) - began) / 1000000))
-        stop redis
-    done
-    rm -rf "$temp/data.needletail"
-    unset "dir[needletail]"
-fi
-
-if does push; then
-    start_needletail needletail --shards 1 --io "$IO"
+work_push() {
+    need_pushers
+    start_needletail needletail --shards 1
     start_nchan nchan
+    start_ntfy ntfy
     sign_in needletail
-    long=(--duration $((SECONDS_EACH * 3)) --warmup 2s --drain 5s --listeners "$LISTENERS")
-    for round in $(rounds); do
-        say "push, round $round"
-        for server in needletail nchan; do
-            words=("${auth[@]}")
-            [[ $server == nchan ]] && words=("${nchan_words[@]}")
-            measure "push, $LISTENERS keys, 300 writes/s" $server push "127.0.0.1:${port[$server]}" "${words[@]}" "${long[@]}" \
-                --keys "$LISTENERS" --rate 300
-            measure "push, one key to $LISTENERS" $server push "127.0.0.1:${port[$server]}" "${words[@]}" "${long[@]}" \
-                --keys 1 --rate 1 --arrivals even
+    local rate=$((LISTENERS / 5))
+    # push WORK ARGUMENTS…
+    push() {
+        for server in needletail nchan ntfy; do
+            paths $server
+            [[ $server != needletail ]] || words=("${auth[@]}")
+            measure "$1" $server push "$(at $server)" "${words[@]}" --listeners "$LISTENERS" \
+                --duration $((SECONDS_EACH * 2)) --warmup 1s "${@:2}"
+        done
+    }
+    for _ in $(rounds); do
+        push "Push to $LISTENERS listeners, each on its own key, $rate writes a second" --keys "$LISTENERS" --rate $rate
+        push "Push of one write to $LISTENERS listeners" --keys 1 --rate 2 --arrivals even
+    done
+}
+
+# One round: memory hardly differs from run to run.
+work_idle() {
+    need_pushers
+    for server in needletail nchan ntfy; do
+        group $server 0 0 || fail "no control group can be made here"
+        if [[ $server == needletail ]]; then words=(--shards 1); else words=(); fi
+        "start_$server" $server --group $server "${words[@]}"
+        paths $server
+        measure "An idle listener" $server hold "$(at $server)" "${words[@]:0:2}" --listeners "$LISTENERS" \
+            --keys "$LISTENERS" --duration "$SECONDS_EACH"
+        clear_away
+        end_group $server
+    done
+    # over_tls SERVER PORT PATH
+    over_tls() {
+        local bytes
+        bytes=$(client bench-scripts/tls-idle.py "${pid[$1]}" "$2" "$3" $((LISTENERS / 2)))
+        row "An idle listener over TLS" "$1" resident "$bytes"
+        clear_away
+    }
+    start_needletail needletail --shards 1 "${our_tls[@]}"
+    over_tls needletail "${port[needletail]}" '/bench/subscribe/{key}'
+    start_nchan nchan "$nginx_tls"
+    over_tls nchan "$second_port" '/sub/{key}'
+    start_ntfy ntfy --listen-https "127.0.0.1:$second_port" --cert-file "$temp/cert.pem" --key-file "$temp/key.pem"
+    over_tls ntfy "$second_port" '/{key}/sse'
+}
+
+work_http() {
+    need nginx nginx-light
+    need h2load nghttp2-client
+    version nginx nginx -v
+    start_needletail needletail --shards 1 "${our_tls[@]}"
+    sign_in needletail
+    bench get "$(at needletail)" "${auth[@]}" --keys 10000 --size $size --fill --requests 1 --connections 1 --quiet >/dev/null
+    local record=/bench/key/key00000001 requests=$((SECONDS_EACH * 100000)) before
+    start_nginx nginx "$nginx_tls
+        location / { default_type application/json; return 200 '$(curl -sSf "http://$(at needletail)$record")'; }"
+    local -A secure=([needletail]=$(at needletail) [nginx]=127.0.0.1:$second_port)
+    for _ in $(rounds); do
+        for server in needletail nginx; do
+            measure "HTTP GET" $server get "$(at $server)" --keys 10000 "${short[@]}"
+        done
+        for server in needletail nginx; do
+            measure "HTTP GET over TLS" $server get "${secure[$server]}" --keys 10000 --tls "${short[@]}"
+        done
+        for server in needletail nginx; do
+            before=$(spent_ns $server)
+            client h2load -n $requests -c 8 -m 32 "https://${secure[$server]}$record" >"$temp/run"
+            grep -q "^status codes: $requests 2xx" "$temp/run" || fail "HTTP/2 of $server: $(tail -n 12 "$temp/run")"
+            row "HTTP/2 GET over TLS" $server rate "$(sed -n 's/^finished in .* \([0-9.]*\) req\/s.*/\1/p' "$temp/run")"
+            row "HTTP/2 GET over TLS" $server cpu "$(per_request $server "$before" $requests)"
         done
     done
-    stop needletail
-    stop nchan
-    for server in needletail nchan; do
-        group "listeners-$server" 0 0 || { say "no control group can be made here: memory of listeners is left out"; break; }
-        if [[ $server == nchan ]]; then start_nchan nchan --group "listeners-$server"; words=(--subscribe-path '/sub/{key}'); else
-            start_needletail needletail --group "listeners-$server" --shards 1 --io "$IO"
-            words=()
-        fi
-        bench hold "127.0.0.1:${port[$server]}" "${words[@]}" --listeners "$LISTENERS" --keys "$LISTENERS" --duration 2s \
-            --pid "${pid[$server]}" --quiet --json >"$temp/run"
-        row "an idle listener" $server charged B less "$(python3 -c 'import json,sys; print(json.load(open(sys.argv[1]))["figures"]["server.group_a_stream"])' "$temp/run")"
-        stop $server
-        end_group "listeners-$server"
-    done
-fi
+}
 
-# --- the result ---------------------------------------------------------------------------------
+need_valkey() {
+    need_peer VALKEY valkey-server
+    version Valkey sh -c '"$0" --version | cut -d" " -f3' "$VALKEY"
+}
+# valkey TOOL SERVER ARGUMENTS…: valkey-cli or valkey-benchmark.
+valkey() { client "${VALKEY%-server}-$1" -p "${port[$2]}" "${@:3}"; }
+
+work_redis() {
+    need_valkey
+    start_needletail needletail --shards 1
+    start_valkey valkey-aof --appendonly yes --appendfsync everysec
+    start_valkey valkey
+    local servers=(needletail valkey-aof valkey) requests=$((SECONDS_EACH * 200000)) sha before rate
+    for server in "${servers[@]}"; do
+        bench resp "$(at $server)" --keys 10000 --size $size --fill --requests 1 --connections 1 --quiet >/dev/null
+        sha=$(valkey cli $server script load "return redis.call('INCR', KEYS[1])")
+    done
+    # others COMMAND…: needletail-bench does not send these. valkey-benchmark ends at the first error.
+    others() {
+        for server in "${servers[@]}"; do
+            before=$(spent_ns $server)
+            rate=$(valkey benchmark $server -c 64 -P 16 -n $requests -r 10000 --csv "$@" | awk -F '","' 'END { print $2 }')
+            row "Redis $1, pipelines of 16" $server rate "$rate"
+            row "Redis $1, pipelines of 16" $server cpu "$(per_request $server "$before" $requests)"
+        done
+    }
+    for _ in $(rounds); do
+        for command in get set; do
+            for depth in 1 16; do
+                name="Redis ${command^^}"
+                ((depth == 1)) || name+=", pipelines of $depth"
+                for server in "${servers[@]}"; do
+                    # Persistence costs a read nothing.
+                    [[ $command$server != getvalkey-aof ]] || continue
+                    measure "$name" $server resp "$(at $server)" --command $command --keys 10000 --size $size \
+                        --pipeline $depth "${short[@]}"
+                done
+            done
+        done
+        others HSET hash field:__rand_int__ __rand_int__
+        others EVALSHA "$sha" 1 counter:__rand_int__
+    done
+}
+
+# start_ms SERVER COMMAND…: the time from the start of a server until it counts all records.
+start_ms() {
+    client python3 - "${port[$1]}" "$RECORDS" taskset -c "$SERVER_CPUS" "${@:2}" <<'PYTHON'
+import contextlib, socket, subprocess, sys, time
+began = time.monotonic()
+with subprocess.Popen(sys.argv[3:], stdout=subprocess.DEVNULL) as server:
+    try:
+        while time.monotonic() < began + 30:
+            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", sys.argv[1]), 30) as link:
+                link.sendall(b"DBSIZE\r\n")
+                if link.recv(100) == f":{sys.argv[2]}\r\n".encode():
+                    print(1000 * (time.monotonic() - began))
+                    sys.exit()
+            time.sleep(0.001)
+        sys.exit("the records did not come back")
+    finally:
+        server.terminate()
+PYTHON
+}
+
+work_records() {
+    need_valkey
+    local ms
+    for _ in $(rounds); do
+        start_needletail needletail --shards 1
+        start_valkey valkey
+        for server in needletail valkey; do
+            bench resp "$(at $server)" --command set --keys "$RECORDS" --size $size --words --distribution sequential \
+                --requests "$RECORDS" --pipeline 16 --quiet >/dev/null
+        done
+        # Each server gives back the buffers of a burst after a second or two.
+        sleep "$SECONDS_EACH"
+        for server in needletail valkey; do
+            row "$RECORDS records" $server memory "$(resident $server)"
+            # Needletail takes its snapshot when it stops.
+            [[ $server == needletail ]] || valkey cli $server save >/dev/null
+            stop $server
+            row "$RECORDS records" $server disk "$(find "$temp/data.$server" -type f -printf '%s\n' | awk '{ sum += $1 } END { print sum }')"
+        done
+        ms=$(start_ms needletail "$NEEDLETAIL" "$(at needletail)" --dir "$temp/data.needletail" --shards 1 --log-level error)
+        row "$RECORDS records" needletail start "$ms"
+        ms=$(start_ms valkey "$VALKEY" --port "${port[valkey]}" --bind 127.0.0.1 --dir "$temp/data.valkey" --save '')
+        row "$RECORDS records" valkey start "$ms"
+        clear_away
+    done
+}
+
+work_synced() {
+    need etcd etcd-server
+    version etcd sh -c 'etcd --version | grep ^etcd'
+    start_needletail needletail --shards 1 --fsync always
+    sign_in needletail
+    start etcd etcd --data-dir "$temp/data.etcd" --listen-client-urls "http://$(at etcd)" \
+        --advertise-client-urls "http://$(at etcd)" --listen-peer-urls "http://127.0.0.1:$second_port" --log-level error
+    # etcd takes keys and values in base64. A key's name with "=" is valid base64.
+    local value
+    value=$(head -c $size /dev/zero | tr '\0' x | base64 -w0)
+    for _ in $(rounds); do
+        for clients in "1 client" "50 clients"; do
+            words=("${short[@]}" --connections "${clients% *}" --keys 10000)
+            measure "Write synced to disk, $clients" needletail put "$(at needletail)" "${auth[@]}" --size $size "${words[@]}"
+            measure "Write synced to disk, $clients" etcd put "$(at etcd)/v3/kv/put" --publish-method POST \
+                --payload "{\"key\":\"{key}=\",\"value\":\"$value\"}" "${words[@]}"
+        done
+    done
+}
+
+for work in $WORK; do
+    "work_$work"
+    clear_away
+done
 
 mkdir -p "$(dirname "$OUT")"
-python3 - "$rows" "$OUT" "$cpu" "$(uname -r)" "$(nproc)" "${given}bench-scripts/versus.sh" \
-    "$(git rev-parse --short HEAD 2>/dev/null || echo unknown)" "$ROUNDS" <<'PYTHON'
-import json, re, subprocess, sys, time
-from statistics import median
-
-path, out, cpu, kernel, cpus, command, commit, rounds = sys.argv[1:]
+python3 - "$temp" "$(machine)" "$("$NEEDLETAIL" --version | awk 'NR == 1 { print $2 }')" >"$OUT" <<'PYTHON'
+import json, sys, time
+temp, machine, ours = sys.argv[1:]
 rows = {}
-for line in open(path):
-    work, server, figure, unit, better, value = line.rstrip("\n").split("\t")
-    row = rows.setdefault((work, figure), dict(work=work, figure=figure, unit=unit, better=better, servers={}))
-    row["servers"].setdefault(server, []).append(float(value))
-def version(*words):
-    try: text = subprocess.run(words, capture_output=True, text=True, timeout=5)
-    except OSError: return None
-    found = re.search(r"\d+\.\d+(\.\d+)?", text.stdout + text.stderr)
-    return found.group(0) if found else None
-for row in rows.values():
-    ours = row["servers"].get("needletail")
-    row["ratios"] = {peer: median(a / b for a, b in zip(ours, theirs) if b)
-                     for peer, theirs in row["servers"].items() if peer != "needletail" and ours and any(theirs)}
-result = dict(
-    format=1, date=time.strftime("%Y-%m-%dT%H:%MZ", time.gmtime()), cpu=cpu, cpus=int(cpus), kernel=kernel,
-    commit=commit, command=command, rounds=int(rounds),
-    versions={n: v for n, v in (("redis", version("redis-server", "--version")), ("nginx", version("nginx", "-v")),
-                                ("memcached", version("memcached", "--version")), ("etcd", version("etcd", "--version"))) if v},
-    method="one CPU for the server, another for needletail-bench; interleaved rounds; medians, ratios within a round",
-    rows=list(rows.values()))
-json.dump(result, open(out, "w"), indent=1)
-
-print(f"\n{cpu}, {cpus} CPUs, Linux {kernel}, {result['date']}, {rounds} rounds\n")
-print(f"{'work':34}{'figure':12}{'':>14}  {'needletail':>12}  {'peer':>12}  ours over the peer's")
-ahead = []
-for row in rows.values():
-    ours = row["servers"].get("needletail")
-    for peer, theirs in row["servers"].items():
-        if peer == "needletail" or not ours: continue
-        ratio = row["ratios"].get(peer)
-        shown = f"{ratio:.2f}" if ratio is not None else "-"
-        wins = ratio is not None and (ratio >= 1 if row["better"] == "more" else ratio <= 1)
-        if ratio is not None and not wins: ahead.append(f"{row['work']}: {row['figure']} of {peer}")
-        cell = lambda v: f"{v:,.0f}" if v >= 1000 else f"{v:.2f}"
-        print(f"{row['work']:34}{row['figure'] + ' ' + row['unit']:12}{peer:>14}  {cell(median(ours)):>12}  {cell(median(theirs)):>12}"
-              f"  {shown:>6}{'' if ratio is None else '  ahead' if wins else '  behind'}")
-print(f"\nThe peer is ahead in {len(ahead)} rows." + "".join(f"\n  {text}" for text in ahead))
-print(f"\nwritten to {out}; bench-scripts/graph {out} draws it")
+for line in open(f"{temp}/rows"):
+    work, server, figure, value = line.rstrip("\n").split("\t")
+    rows.setdefault((work, figure), {}).setdefault(server, []).append(round(float(value), 3))
+head = dict(format=2, date=time.strftime("%Y-%m-%d", time.gmtime()), machine=machine,
+            versions={"Needletail": ours, **dict(line.split() for line in open(f"{temp}/versions"))})
+lines = [json.dumps(dict(work=work, figure=figure, servers=servers)) for (work, figure), servers in rows.items()]
+print(json.dumps(head)[:-1] + ', "rows": [\n' + ",\n".join(lines) + "\n]}")
 PYTHON
+bench-scripts/graph --table "$OUT"

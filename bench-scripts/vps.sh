@@ -7,20 +7,19 @@
 # promise was not kept. About two minutes.
 #
 #   bench-scripts/vps.sh
-#   LIMITS=0.25:512 bench-scripts/vps.sh --only get,push
+#   LIMITS="0.5:512 1:1024" bench-scripts/vps.sh --only get,push
 #   LIMITS=0.02:512 bench-scripts/vps.sh        what a promise looks like that is not kept
 #
-#   LIMITS     CPUs:MiB, with spaces                                               (0.25:512 1:1024)
+#   LIMITS     CPUs:MiB, with spaces                                               (0.25:512)
 #   BY         groups: made here; systemd: by systemd-run; none: no limits         (the first that works)
-#   KEEP       a folder that keeps each result as JSON
-#   SERVER_CPUS, CLIENT_CPUS, NEEDLETAIL, BENCH                                    as in get.sh
+#   SERVER_CPUS, CLIENT_CPUS, NEEDLETAIL, BENCH                                    as in servers.sh
 #
 # Other words go to verify: --only, --duration, --smoke, --quiet.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh
 
-LIMITS=${LIMITS:-0.25:512 1:1024}
+LIMITS=${LIMITS:-0.25:512}
 BY=${BY:-}
 [[ $BY =~ ^(groups|systemd|none|)$ ]] || refuse "BY is groups, systemd or none"
 for limit in $LIMITS; do
@@ -77,20 +76,7 @@ for limit in $LIMITS; do
     echo "== ${limit%:*} CPU, ${limit#*:} MiB: $words; node on cpu $SERVER_CPUS, generator outside on cpu $CLIENT_CPUS"
     words=(verify --needletail "$(realpath "$NEEDLETAIL")" --launcher "$temp/launcher.$name" "$@")
     # The generator is only pinned: real-time priority here would take the node's CPU on small machines.
-    if [[ ${KEEP:-} ]]; then
-        mkdir -p "$KEEP"
-        taskset -c "$CLIENT_CPUS" "$BENCH" "${words[@]}" --json >"$KEEP/vps.$name.json" || status=1
-        python3 - "$KEEP/vps.$name.json" <<'PYTHON'
-import json, sys
-for line in json.load(open(sys.argv[1]))["lines"]:
-    scale, unit = (1, "ms") if line["unit"] == "ms" else (1e6, "MB")
-    cell = lambda v: "-" if v is None else f"{v / scale:.2f} {unit}"
-    print(f"{line['target']:11}{line['says']:42}{cell(line['promised']):>12}{cell(line['ours']):>12}"
-          f"{cell(line['measured']):>12}  {'PASS' if line['holds'] else 'FAIL'}  {line['remark']}")
-PYTHON
-    else
-        taskset -c "$CLIENT_CPUS" "$BENCH" "${words[@]}" || status=1
-    fi
+    taskset -c "$CLIENT_CPUS" "$BENCH" "${words[@]}" || status=1
     echo "$(throttled "$name")"
     echo
     end_group "$name"
