@@ -47,7 +47,8 @@ part() {
 
 mkdir -p "$RESULTS"
 failed=
-for name in ${*:-$parts}; do
+chosen=${*:-$parts}
+for name in $chosen; do
     began=$SECONDS status=0
     echo "== $name"
     rm -f "$RESULTS/$name".{json,txt}

@@ -140,8 +140,8 @@ work_push() {
         done
     }
     for _ in $(rounds); do
-        push "Push to $LISTENERS listeners, each on its own key, $rate writes a second" --keys "$LISTENERS" --rate $rate
-        push "Push of one write to $LISTENERS listeners" --keys 1 --rate 2 --arrivals even
+        push "Push of $rate writes a second to $LISTENERS keys" --keys "$LISTENERS" --rate $rate
+        push "One write to $LISTENERS listeners" --keys 1 --rate 2 --arrivals even
     done
 }
 
