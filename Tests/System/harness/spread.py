@@ -1,7 +1,9 @@
 """A cluster on loopback with more nodes than copies."""
 import binascii
 import os
+import re
 import signal
+import subprocess
 from contextlib import closing, suppress
 
 from . import TOP, until
@@ -76,6 +78,12 @@ class Member(Node):
 
     def map(self):
         return self.ask("GET", "/membership?map=1").json
+
+    def received(self):
+        """The bytes that the node's own process has read from its open sockets."""
+        text = subprocess.run(["ss", "-tinpHO"], capture_output=True, text=True, check=True).stdout
+        return sum(int(count) for line in text.splitlines() if f"pid={self.process.pid}," in line
+                   for count in re.findall(r"bytes_received:(\d+)", line))
 
     def metric(self, name):
         lines = self.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode().splitlines()
