@@ -68,9 +68,11 @@ extension Replica {
         guard copy.complete >= horizon || flaw == .oldCopyMerged else { return false }
         // A copy from a member's earlier epoch may hold changes that the member has since lost,
         // with no sign that other nodes lack them.
-        for (origin, cursor) in copy.cursors where cursor.mark.epoch < epoch(of: origin) {
-            return false
-        }
+        // Under a map one copy may not move a cursor. So it is enough that the sender has begun the
+        // epoch, or nodes that each miss another's chain would refuse each other for ever.
+        let addsUp = copy.part != nil && !copy.isGain && !isNew
+        for (origin, cursor) in copy.cursors
+        where (addsUp ? cursor.reached : cursor.mark).epoch < epoch(of: origin) { return false }
         if copy.isGain, !coversGain(copy) { return false }
         let isNewEpoch = copy.cursors.contains { origin, cursor in
             epoch(of: origin) > 0 && cursor.mark.epoch > epoch(of: origin)

@@ -69,6 +69,12 @@ extension Replica {
         } else if map.exceptions != spread!.holdings.map.exceptions {
             changeTables(to: map, &records)
         }
+        // A group that lost all holders has begun again. Its founder lacks what this node has left
+        // of it, and a later gain would keep that here alone.
+        let isRefounded = zip(spread!.holdings.map.groups, map.groups).contains { old, new in
+            !new.sources.isEmpty && !old.sources.contains(where: new.sources.contains)
+        }
+        if isRefounded { oweRelay(&records) }
         let lost = spread!.holdings.kept.subtracting(kept)
         for group in lost.intersection(whole) where group < map.groups.count {
             spread!.spoiledAt[group] = map.number

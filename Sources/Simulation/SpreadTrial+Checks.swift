@@ -45,7 +45,10 @@ extension SpreadTrial {
             let write = writes[place]
             let stamp = write.version.stamp
             for node in nodes {
-                let there = node.records.versions[write.key]?.stamp
+                // A relay may bring an old tombstone after a newer one was dropped.
+                let there = node.records.versions[write.key].flatMap {
+                    $0.isTombstone && $0.stamp <= node.replica.horizon ? nil : $0.stamp
+                }
                 guard there ?? deleted[write.key] < stamp, node.hasWhole(write.key) else {
                     continue
                 }

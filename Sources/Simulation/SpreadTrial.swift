@@ -36,6 +36,8 @@ public struct SpreadTrial {
         var isSplice = false
         /// It was synced, or agreed, and its only copy was not destroyed.
         var mustSurvive = false
+        /// Its group had lost all holders by force, and had not begun again.
+        var isOrphan = false
     }
 
     struct Agreed {
@@ -271,14 +273,10 @@ public struct SpreadTrial {
         (flights, log, trimmed, reports) = ([], [], 0, [:])
         map = nodes.compactMap(\.replica.map).max { $0.number < $1.number }
         for (place, write) in writes.enumerated() {
-            let group = SpreadKeys.group(of: write.key, under: map).map { map!.groups[$0] }
-            let isOrphan = group.map { group in
-                !nodes.contains { group.sources.contains($0.origin) }
-            }
             let isThere = nodes.contains {
                 $0.records.versions[write.key].map { $0.stamp >= write.version.stamp } ?? false
             }
-            if isOrphan == true || !isThere && write.version.stamp > newestHorizon {
+            if isOrphan(write.key) || !isThere && write.version.stamp > newestHorizon {
                 writes[place].mustSurvive = false
             }
             writes[place].mark.position = .max
@@ -290,6 +288,11 @@ public struct SpreadTrial {
             node.records.regroup(after: stamp)
             start(node)
         }
+    }
+
+    private func isOrphan(_ key: Int) -> Bool {
+        guard let map, let group = SpreadKeys.group(of: key, under: map) else { return false }
+        return !nodes.contains { map.groups[group].roles[$0.origin] ?? .gains != .gains }
     }
 
     // MARK: Writes
@@ -333,7 +336,7 @@ public struct SpreadTrial {
             Write(
                 key: key, version: .init(stamp: entry.stamp, isTombstone: isDelete), node: node,
                 mark: isStrong ? Mark(0, UInt64(log.count)) : node.replica.end,
-                isSplice: entry.isSplice, mustSurvive: isStrong))
+                isSplice: entry.isSplice, mustSurvive: isStrong, isOrphan: isOrphan(key)))
         tell?("\(now) \(node.origin) writes \(text(entry)) at \(writes.last!.mark)")
     }
 
@@ -420,7 +423,7 @@ public struct SpreadTrial {
         guard let count = node.sync?.writes, !isFaulty else { return }
         node.endSync()
         for place in (0..<count).reversed() where writes[place].node === node {
-            if writes[place].mark.epoch == 0 { continue }
+            if writes[place].mark.epoch == 0 || writes[place].isOrphan { continue }
             if writes[place].mustSurvive || writes[place].mark.epoch != node.replica.epoch { break }
             writes[place].mustSurvive = true
         }

@@ -78,6 +78,15 @@ private struct MergedKeys: Records {
         #expect(counts.gains > 50 && counts.otherCopies > 20)
     }
 
+    @Test(arguments: [48896, 56765] as [UInt64])
+    func `a group that lost all holders by force ends equal on its new ones`(seed: UInt64) throws {
+        #expect(try SpreadTrial.run(seed: seed).forgotten > 0)
+    }
+
+    @Test func `three nodes that each miss another's trimmed chain catch up`() throws {
+        #expect(try SpreadTrial.run(seed: 29023).otherCopies > 0)
+    }
+
     @Test func `a member is sent only its part, and one with another map takes that for a gap`()
         throws
     {
