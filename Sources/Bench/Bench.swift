@@ -26,10 +26,14 @@ public enum Bench {
             if settings.command == .verify {
                 let verdicts = try VerifyRun(settings: settings).verdicts()
                 Output.print(settings.isJSON ? verdicts.json.text + "\n" : verdicts.table)
+                if let path = settings.htmlPath {
+                    try Output.save(Page(verdicts, label: settings.label).text, at: path)
+                }
                 return verdicts.hold ? 0 : 1
             }
             let report = try Bench.report(settings)
             Output.print(settings.isJSON ? report.json.text + "\n" : report.table)
+            if let path = settings.htmlPath { try Output.save(Page(report).text, at: path) }
             return 0
         } catch {
             Output.error("\(error)\n")
@@ -39,23 +43,23 @@ public enum Bench {
 
     static func report(_ settings: Settings) throws(RunError) -> Report {
         raiseDescriptorLimit()
-        let peer: Peer
-        let maker: DriverMaker
-        do throws(SystemError) {
-            peer = try Peer.resolve(
-                host: settings.host, port: settings.port, sources: settings.sources)
-            maker = try DriverMaker(settings.driver)
-        } catch {
-            throw RunError("\(error)")
-        }
+        if settings.command == .storm { return try VerifyRun(settings: settings).stormReport() }
+        let (peer, maker) = try reach(settings)
         let headers = try settings.headers + authorization(settings, peer)
-        switch settings.command {
-        case .push, .hold:
-            return try PushRun(settings: settings, peer: peer, maker: maker, headers: headers)
-                .report()
-        case .get, .put, .mixed, .resp, .verify:
+        guard settings.publishes || settings.command == .hold else {
             return try RequestRun(settings: settings, peer: peer, maker: maker, headers: headers)
                 .report()
+        }
+        return try PushRun(settings: settings, peer: peer, maker: maker, headers: headers).report()
+    }
+
+    static func reach(_ settings: Settings) throws(RunError) -> (Peer, DriverMaker) {
+        do throws(SystemError) {
+            let peer = try Peer.resolve(
+                host: settings.host, port: settings.port, sources: settings.sources)
+            return (peer, try DriverMaker(settings.driver))
+        } catch {
+            throw RunError("\(error)")
         }
     }
 
@@ -72,11 +76,14 @@ public enum Bench {
     }
 
     /// Every connection is a descriptor; the soft limit is usually far below the hard one.
-    private static func raiseDescriptorLimit() {
+    /// Returns the limit.
+    @discardableResult
+    static func raiseDescriptorLimit() -> Int {
         var limit = rlimit()
         let resource = __rlimit_resource_t(RLIMIT_NOFILE.rawValue)
-        guard unsafe getrlimit(resource, &limit) == 0 else { return }
+        guard unsafe getrlimit(resource, &limit) == 0 else { return .max }
         limit.rlim_cur = limit.rlim_max
         _ = unsafe setrlimit(resource, &limit)
+        return Int(clamping: limit.rlim_max)
     }
 }

@@ -2,40 +2,22 @@ import Glibc
 import Machine
 import Synchronization
 
-/// Runs `push` and `hold`. Both open listening streams, and `push` also starts writing threads.
+/// Runs `push`, `drops` and `hold`. All open listening streams, and the first two also write.
 struct PushRun {
     let settings: Settings
     let peer: Peer
     let maker: DriverMaker
     let headers: [String]
 
+    static let pollUs: UInt32 = 2_000
+
     func report() throws(RunError) -> Report {
-        let isPush = settings.command == .push
+        let isPush = settings.publishes
         let before = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
         let log = isPush ? EventLog.make(run: runNumber, keys: settings.keys) : nil
         let control = unsafe RequestRun.control()
         defer { unsafe control.deallocate() }
-        var listeners: Listeners
-        do throws(SystemError) {
-            listeners = unsafe try Listeners.start(
-                plans: plans(), peer: peer, log: log, request: subscription, cpus: settings.cpus,
-                control: control)
-        } catch {
-            throw RunError("\(error)")
-        }
-        unsafe control.pointee.waitUntilReady(settings.threads)
-        if let failure = listeners.failure {
-            unsafe control.pointee.startNs.store(.max, ordering: .releasing)
-            listeners.join()
-            throw RunError(failure)
-        }
-        guard listeners.connectedSoFar > 0 else {
-            unsafe control.pointee.startNs.store(.max, ordering: .releasing)
-            listeners.join()
-            throw RunError(
-                "no stream was answered with \(subscription.status): is \(subscription.path) the path, and is a "
-                    + "--user or a --header needed?")
-        }
+        var listeners = unsafe try open(log, control)
         let held = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
         var report = Report(
             command: settings.command.rawValue, target: settings.target + (settings.path ?? ""),
@@ -51,6 +33,39 @@ struct PushRun {
         report.add(held: idle ?? held, before: before, listeners: connected)
         if idle != nil { report.add(opened: held, before: before, listeners: connected) }
         return report
+    }
+
+    /// Starts the listening threads, and returns when their streams are open.
+    func open(
+        _ log: EventLog?, _ control: UnsafeMutablePointer<RunControl>
+    ) throws(RunError) -> Listeners {
+        var listeners: Listeners
+        do throws(SystemError) {
+            listeners = unsafe try Listeners.start(
+                plans: plans(), peer: peer, log: log, request: subscription, cpus: settings.cpus,
+                control: control)
+        } catch {
+            throw RunError("\(error)")
+        }
+        var progress = Progress(settings)
+        while unsafe control.pointee.ready.load(ordering: .acquiring) < settings.threads {
+            progress.show("opening", listeners.progress, of: settings.listeners, "streams")
+            usleep(Self.pollUs)
+        }
+        progress.clear()
+        if let failure = listeners.failure {
+            unsafe control.pointee.startNs.store(.max, ordering: .releasing)
+            listeners.join()
+            throw RunError(failure)
+        }
+        guard listeners.connectedSoFar > 0 else {
+            unsafe control.pointee.startNs.store(.max, ordering: .releasing)
+            listeners.join()
+            throw RunError(
+                "no stream was answered with \(subscription.status): is \(subscription.path) the path, and is a "
+                    + "--user or a --header needed?")
+        }
+        return listeners
     }
 
     private func push(
@@ -119,9 +134,13 @@ struct PushRun {
             plan.durationNs = UInt64(settings.durationMs) * 1_000_000
             plan.drainNs = UInt64(settings.drainMs) * 1_000_000
             plan.staleNs = UInt64(settings.staleMs) * 1_000_000
-            plan.writers = settings.command == .push ? settings.writers : 0
+            plan.writers = settings.publishes ? settings.writers : 0
             plan.isWebSocket = settings.isWebSocket
             plan.stoppedFrom = settings.listeners - settings.stopped
+            plan.http2Streams = settings.http2Streams
+            plan.followsLog = settings.followsLog
+            plan.outageNs = settings.command == .drops ? UInt64(settings.outageMs) * 1_000_000 : 0
+            plan.isStorm = settings.command == .storm
             return plan
         }
     }
@@ -130,7 +149,8 @@ struct PushRun {
         SubscriptionText(
             path: settings.subscribePath ?? (settings.command == .hold ? settings.path : nil)
                 ?? "/\(settings.table)/subscribe/\(RequestTemplate.keyPlaceholder)",
-            host: settings.target, headers: headers, isWebSocket: settings.isWebSocket)
+            host: settings.target, headers: headers, isWebSocket: settings.isWebSocket,
+            isHTTP2: settings.http2Streams != nil)
     }
 
     /// Distinguishes this run's events from those of the previous run; it need not be secret.
@@ -138,18 +158,24 @@ struct PushRun {
         UInt32(truncatingIfNeeded: WallClock.nowNs() >> 20) ^ UInt32(bitPattern: getpid())
     }
 
-    private var conditions: [String] {
+    var conditions: [String] {
         var words = ["\(settings.listeners) listeners", "\(settings.threads) threads"]
         if settings.isWebSocket { words.append("WebSocket") }
+        if let streams = settings.http2Streams { words.append("HTTP/2, \(streams) on a socket") }
+        if settings.followsLog { words.append("logs") }
+        if settings.command == .drops {
+            words.append("outages of \(Cells.decimals(Double(settings.outageMs) / 1000, 1)) s")
+        }
         if settings.stopped > 0 { words.append("\(settings.stopped) of them stop reading") }
         if settings.sources > 1 { words.append("\(settings.sources) source addresses") }
-        if settings.command == .push {
+        if settings.publishes {
             words.append(
                 "\(Cells.decimals(settings.rate ?? 0, 1)) events/s (\(settings.arrivals.rawValue)) "
                     + "over \(settings.connections) connections of \(settings.writers) threads")
             words.append("\(settings.keys) keys (\(settings.distribution.rawValue))")
             words.append("values of \(settings.size) B")
         }
+        guard settings.command != .storm else { return words }
         words.append(
             "\(Cells.decimals(Double(settings.durationMs) / 1000, 1)) s after "
                 + "\(Cells.decimals(Double(settings.warmupMs) / 1000, 1)) s of warm-up")

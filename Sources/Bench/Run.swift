@@ -25,9 +25,9 @@ struct RequestRun {
 
     private var readShare: Double {
         switch settings.command {
-        case .put, .push, .verify: return 0
+        case .put, .push, .drops, .verify: return 0
         case .mixed: return settings.reads
-        case .get, .hold: return 1
+        case .get, .hold, .storm: return 1
         case .resp: break
         }
         switch settings.respCommand {

@@ -11,6 +11,8 @@ import Synchronization
     var readDelay = Histogram()
     /// How stale a listener's state was when its next event arrived.
     var behind = Histogram()
+    /// The time from the beginning of a storm until a listener had its key's state again.
+    var back = Histogram()
 
     var deliveries: UInt64 = 0
     var duplicates: UInt64 = 0
@@ -31,6 +33,9 @@ import Synchronization
     var comments: UInt64 = 0
 
     var connected: UInt64 = 0
+    var openAtEnd: UInt64 = 0
+    /// How often a listener lost its network.
+    var outages: UInt64 = 0
     var refused: UInt64 = 0
     var connectFailures: UInt64 = 0
     var disconnects: UInt64 = 0
@@ -86,6 +91,9 @@ import Synchronization
         kernelDelivery.merge(other.kernelDelivery)
         readDelay.merge(other.readDelay)
         behind.merge(other.behind)
+        back.merge(other.back)
+        openAtEnd += other.openAtEnd
+        outages += other.outages
         deliveries += other.deliveries
         duplicates += other.duplicates
         outOfOrder += other.outOfOrder

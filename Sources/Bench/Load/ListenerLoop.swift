@@ -23,78 +23,130 @@ import Synchronization
         var isWebSocket = false
         /// Listeners of all threads from this number on stop reading while events are written.
         var stoppedFrom = Int.max
+        /// The streams on each socket of HTTP/2; nil: HTTP/1.1.
+        var http2Streams: Int?
+        /// A listener of a log is open once it has received `following`.
+        var followsLog = false
+        /// Each socket loses its network for this long, and then has it for as long. 0: never.
+        var outageNs: UInt64 = 0
+        /// Listeners stay away until `RunControl.stormNs` is set, and then all return at once.
+        var isStorm = false
+
+        var perLink: Int { http2Streams ?? 1 }
+        var links: Int { (listeners + perLink - 1) / perLink }
     }
 
-    private struct Slot {
-        var fd: Int32
+    /// One listener.
+    struct Slot {
+        enum Phase: UInt8 {
+            /// It waits for `retryNs`.
+            case waiting
+            /// It asks as soon as its socket is connected.
+            case due
+            case asked
+            case open
+            /// It got another status. Browsers don't ask again then.
+            case refused
+        }
+
         var key: UInt32
-        var http: HTTPReplyReader
-        var stream: EventStreamReader
-        var webSocket: WebSocketReader
-        var account: Account
         /// This listener pauses reading while events are published.
         var isStopped: Bool
-        var wasTold: Bool
-        var isSettled: Bool
+        var phase = Phase.due
+        var wasTold = false
+        var isSettled = false
+        /// The storm has begun, and this listener has not received its key's state again.
+        var isAway = false
         /// The length of the listener's last event id, which is stored in `ids`.
-        var idCount: UInt16
+        var idCount: UInt16 = 0
         /// The reconnect delay that the server asked for, and when that delay ends.
-        var retryMs: UInt32
-        var retryNs: UInt64
+        var retryMs = ListenerLoop.retryMs
+        var retryNs: UInt64 = 0
+        /// Of HTTP/2: its stream, and the bytes received since the last WINDOW_UPDATE.
+        var streamID: UInt32 = 0
+        var flowCount: UInt32 = 0
+        var stream = EventStreamReader()
+        var account = Account()
+    }
+
+    /// One socket. It carries `perLink` neighbouring listeners.
+    struct Link {
+        var fd: Int32 = -1
+        var isConnecting = false
+        /// It has lost its network.
+        var isCut = false
+        /// When its next outage begins, or when the present one ends.
+        var changeNs: UInt64 = .max
+        var http = HTTPReplyReader()
+        var webSocket = WebSocketReader()
+        var frames = HTTP2Reader()
+        /// Of HTTP/2: the streams that were used or skipped, the bytes received since the last
+        /// WINDOW_UPDATE, and whether GOAWAY has come.
+        var streams = 0
+        var flowCount: UInt32 = 0
+        var isGoing = false
     }
 
     /// When bytes were read, and when the last of them reached the TCP stack.
-    private struct Moment {
+    struct Moment {
         var nowNs: UInt64
         var arrivedNs: UInt64
     }
 
     private static let eventsPerTurn = 512
-    private static let readBytes = 64 * 1024
+    static let readBytes = 64 * 1024
     /// After a read, the thread sleeps this long to let events accumulate. A thread in
     /// epoll_wait(2) is woken for every event, and a server on the same machine pays for those
     /// wake-ups: two fifths of the cost of a delivery. The kernel's receive times don't change.
     private static let gatherNs = 100_000
     /// The reconnect delay, until a stream sets its own.
-    private static let retryMs: UInt32 = 500
-    private static let reopenEveryNs: UInt64 = 50_000_000
-    private static let tickMs: Int32 = 50
+    static let retryMs: UInt32 = 500
+    private static let tickMs: Int32 = 20
     /// How often to check whether all listeners have received everything.
     private static let lookEveryNs: UInt64 = 20_000_000
-    /// Replies to all requests for a stream are expected within this time.
+    /// Opening gives up when no stream has been answered for this long.
     private static let settleNs: UInt64 = 30_000_000_000
     /// How many requests are sent before replies are read. This is below any listen backlog.
     private static let connectBurst = 100
+    /// The same for HTTP/2, in sockets.
+    private static let connectBurstLinks = 8
     /// `SO_TIMESTAMPNS`, which is also the type of its control message; and the size of a control
     /// message header.
-    private static let timestampNs: Int32 = 35
+    static let timestampNs: Int32 = 35
     private static let controlHeaderBytes = 16
 
-    private let plan: Plan
-    private let peer: Peer
+    let plan: Plan
+    let peer: Peer
     private let log: EventLog?
     /// Copy this pointer to a local before updating a counter, or the ThreadSanitizer build breaks.
-    private let figures: UnsafeMutablePointer<ListenerFigures>
-    private let control: UnsafeMutablePointer<RunControl>
-    private let subscription: SubscriptionText
-    private let request: RequestTemplate
-    private let epollFD: Int32
-    private let slots: UnsafeMutablePointer<Slot>
+    let figures: UnsafeMutablePointer<ListenerFigures>
+    let control: UnsafeMutablePointer<RunControl>
+    let subscription: SubscriptionText
+    let request: RequestTemplate
+    let epollFD: Int32
+    let slots: UnsafeMutablePointer<Slot>
+    let links: UnsafeMutablePointer<Link>
     private let slotPages: Pages
+    private let linkPages: Pages
     private let carryPages: Pages
     private let idPages: Pages
-    private let carries: UnsafeMutablePointer<UInt8>
-    private let ids: UnsafeMutablePointer<UInt8>
-    private let buffer: UnsafeMutablePointer<UInt8>
+    let carries: UnsafeMutablePointer<UInt8>
+    let ids: UnsafeMutablePointer<UInt8>
+    let buffer: UnsafeMutablePointer<UInt8>
     private let ready: UnsafeMutablePointer<epoll_event>
 
-    private var known = KnownHead()
-    private var settled = 0
-    private var fromNs: UInt64 = .max
-    private var untilNs: UInt64 = .max
-    private var reopenAtNs: UInt64 = 0
-    /// No listener reconnects while the run is ending.
-    private var isEnding = false
+    var known = KnownHead()
+    var settled = 0
+    private(set) var fromNs: UInt64 = .max
+    private(set) var untilNs: UInt64 = .max
+    /// Listeners that wait for their time to reconnect, and those whose time has come.
+    var waiting: [Int] = []
+    var due: [Int] = []
+    var timersAtNs: UInt64 = 0
+    /// When the storm began; 0 before.
+    var stormNs: UInt64 = 0
+    /// The listeners before this one have received everything.
+    private var completeCount = 0
     /// The offset of the wall clock from the monotonic clock, refreshed every turn.
     private var wallOffsetNs: UInt64 = 0
 
@@ -102,16 +154,21 @@ import Synchronization
         plan: Plan, peer: Peer, log: EventLog?, subscription: SubscriptionText,
         figures: UnsafeMutablePointer<ListenerFigures>, control: UnsafeMutablePointer<RunControl>
     ) throws(SystemError) -> ListenerLoop {
+        guard subscription.template.count <= Self.requestBytesMax else {
+            throw SystemError("subscribe", E2BIG, hint: "shorten the path or --header")
+        }
         let epollFD = epoll_create1(Int32(EPOLL_CLOEXEC))
         guard epollFD >= 0 else {
             throw SystemError("epoll_create1", errno, hint: "raise ulimit -n")
         }
         let slotPages = try Pages(byteCount: plan.listeners * MemoryLayout<Slot>.stride)
-        let carryPages = try Pages(byteCount: plan.listeners * HTTPReplyReader.headBytesMax)
+        let linkPages = try Pages(byteCount: plan.links * MemoryLayout<Link>.stride)
+        let carryPages = try Pages(byteCount: plan.links * HTTPReplyReader.headBytesMax)
         let idPages = try Pages(byteCount: plan.listeners * SubscriptionText.idBytesMax)
         return unsafe ListenerLoop(
             plan: plan, peer: peer, log: log, subscription: subscription, figures: figures,
-            control: control, epollFD: epollFD, slotPages: slotPages, carryPages: carryPages,
+            control: control, epollFD: epollFD, slotPages: slotPages, linkPages: linkPages,
+            carryPages: carryPages,
             idPages: idPages)
     }
 
@@ -119,7 +176,7 @@ import Synchronization
         plan: Plan, peer: Peer, log: EventLog?, subscription: SubscriptionText,
         figures: UnsafeMutablePointer<ListenerFigures>,
         control: UnsafeMutablePointer<RunControl>, epollFD: Int32, slotPages: consuming Pages,
-        carryPages: consuming Pages, idPages: consuming Pages
+        linkPages: consuming Pages, carryPages: consuming Pages, idPages: consuming Pages
     ) {
         self.plan = plan
         self.peer = peer
@@ -130,31 +187,28 @@ import Synchronization
         unsafe self.control = unsafe control
         self.epollFD = epollFD
         unsafe slots = slotPages.bound(to: Slot.self)
+        unsafe links = linkPages.bound(to: Link.self)
         unsafe carries = carryPages.bound(to: UInt8.self)
         unsafe ids = idPages.bound(to: UInt8.self)
         self.slotPages = slotPages
+        self.linkPages = linkPages
         self.carryPages = carryPages
         self.idPages = idPages
         unsafe buffer = .allocate(capacity: Self.readBytes)
         unsafe ready = .allocate(capacity: Self.eventsPerTurn)
         for index in 0..<plan.listeners {
+            let number = index * plan.threads + plan.thread
             unsafe (slots + index).initialize(
-                to: Slot(
-                    fd: -1, key: UInt32((index * plan.threads + plan.thread) % plan.keys),
-                    http: HTTPReplyReader(), stream: EventStreamReader(),
-                    webSocket: WebSocketReader(), account: Account(),
-                    isStopped: index * plan.threads + plan.thread >= plan.stoppedFrom,
-                    wasTold: false, isSettled: false, idCount: 0, retryMs: Self.retryMs,
-                    retryNs: 0))
+                to: Slot(key: UInt32(number % plan.keys), isStopped: number >= plan.stoppedFrom))
         }
+        unsafe links.initialize(repeating: Link(), count: plan.links)
     }
 
     deinit {
-        for index in 0..<plan.listeners {
-            let slot = unsafe slots + index
-            if unsafe slot.pointee.fd >= 0 { _ = unsafe close(slot.pointee.fd) }
-            unsafe slot.pointee.stream.reset()
-            unsafe slot.pointee.webSocket.reset()
+        for index in 0..<plan.listeners { unsafe slots[index].stream.reset() }
+        for link in 0..<plan.links {
+            if unsafe links[link].fd >= 0 { _ = unsafe close(links[link].fd) }
+            unsafe links[link].webSocket.reset()
         }
         close(epollFD)
         unsafe buffer.deallocate()
@@ -167,21 +221,33 @@ import Synchronization
     /// opened; later failures are only counted.
     mutating func connect() throws(SystemError) {
         let beganNs = Clock.monotonicNs()
-        for index in 0..<plan.listeners {
+        let burst = max(Self.connectBurst, plan.perLink * Self.connectBurstLinks)
+        var isAnswering = true
+        for link in 0..<plan.links where !Interrupt.hasCome {
             do throws(SystemError) {
-                try open(index)
+                try dial(link, waits: true)
             } catch {
-                if index == 0 { throw error }
-                settle(index)
+                if link == 0 { throw error }
             }
-            while index + 1 - settled > Self.connectBurst,
-                Clock.monotonicNs() < beganNs + Self.settleNs
-            {
-                turn()
-            }
+            if isAnswering { isAnswering = wait(forAnswers: members(link).upperBound - burst) }
         }
-        while settled < plan.listeners, Clock.monotonicNs() < beganNs + Self.settleNs { turn() }
+        if isAnswering { _ = wait(forAnswers: plan.listeners) }
         unsafe figures.pointee.connectNs = Clock.monotonicNs() - beganNs
+        unsafe figures.pointee.progress.store(0, ordering: .relaxed)
+    }
+
+    /// False if the server has stopped answering.
+    private mutating func wait(forAnswers count: Int) -> Bool {
+        var deadlineNs = Clock.monotonicNs() + Self.settleNs
+        while settled < count {
+            let before = settled
+            turn()
+            unsafe figures.pointee.progress.store(UInt64(settled), ordering: .relaxed)
+            let nowNs = Clock.monotonicNs()
+            if settled > before { deadlineNs = nowNs + Self.settleNs }
+            if nowNs >= deadlineNs || Interrupt.hasCome { return false }
+        }
+        return true
     }
 
     mutating func run(startNs: UInt64) {
@@ -192,6 +258,7 @@ import Synchronization
         var taken: [UInt32] = []
         var lookAtNs: UInt64 = 0
         listen(false)
+        planOutages(from: startNs)
         while true {
             turn()
             let nowNs = Clock.monotonicNs()
@@ -199,8 +266,9 @@ import Synchronization
                 unsafe figures.pointee.startNs = fromNs
                 cpuStartNs = ThreadClock.cpuNs()
             }
-            unsafe figures.pointee.progress.store(
-                figures.pointee.deliveries, ordering: .relaxed)
+            let count =
+                unsafe plan.isStorm ? figures.pointee.back.count : figures.pointee.deliveries
+            unsafe figures.pointee.progress.store(count, ordering: .relaxed)
             let isInterrupted = unsafe control.pointee.interrupted.load(ordering: .relaxed)
             if unsafe figures.pointee.endNs == 0, nowNs >= untilNs || isInterrupted {
                 unsafe figures.pointee.endNs = nowNs
@@ -222,7 +290,6 @@ import Synchronization
                 lookAtNs = nowNs + Self.lookEveryNs
             }
         }
-        isEnding = true
         settleAccounts()
     }
 
@@ -243,13 +310,17 @@ import Synchronization
 
     /// Whether every event was received or reported as skipped, and every listener has the newest
     /// state. Both are checked, because a reported skip count may include other events.
-    private func isComplete(_ taken: [UInt32]) -> Bool {
-        for index in 0..<plan.listeners {
-            let account = unsafe (slots + index).pointee.account
-            let key = unsafe slots[index].key
-            guard account.unheard(of: taken[Int(key)]).missed == 0,
-                log?.isFinal(account.highest, ofKey: key) ?? true
+    private mutating func isComplete(_ taken: [UInt32]) -> Bool {
+        while completeCount < plan.listeners {
+            let slot = unsafe slots[completeCount]
+            guard slot.account.unheard(of: taken[Int(slot.key)]).missed == 0,
+                log?.isFinal(slot.account.highest, ofKey: slot.key) ?? true
             else { return false }
+            if plan.outageNs > 0 {
+                let isCut = unsafe links[completeCount / plan.perLink].isCut
+                guard slot.phase == .open, !isCut else { return false }
+            }
+            completeCount += 1
         }
         return true
     }
@@ -261,6 +332,7 @@ import Synchronization
             let key = unsafe slot.pointee.key
             let unheard = unsafe slot.pointee.account.unheard(of: taken[Int(key)])
             let isFinal = unsafe log?.isFinal(slot.pointee.account.highest, ofKey: key) ?? true
+            if unsafe slot.pointee.phase == .open { unsafe figures.pointee.openAtEnd += 1 }
             if unsafe slot.pointee.isStopped {
                 unsafe figures.pointee.stopped.listeners += 1
                 unsafe figures.pointee.stopped.missed += UInt64(unheard.missed)
@@ -277,37 +349,27 @@ import Synchronization
 
     /// Pauses or resumes reading for the listeners that are marked `isStopped`.
     private func listen(_ isListening: Bool) {
-        for index in 0..<plan.listeners {
-            let slot = unsafe slots + index
-            guard unsafe slot.pointee.isStopped, unsafe slot.pointee.fd >= 0 else { continue }
-            var event = unsafe epoll_event()
-            unsafe event.events = isListening ? EPOLLIN.rawValue : 0
-            unsafe event.data.u64 = UInt64(index)
+        guard plan.http2Streams == nil else { return }
+        for link in 0..<plan.links where unsafe slots[link].isStopped && links[link].fd >= 0 {
             // Remove the socket from epoll: otherwise a hang-up could still be reported and cause a
             // read.
-            let call = isListening ? EPOLL_CTL_ADD : EPOLL_CTL_DEL
-            _ = unsafe epoll_ctl(epollFD, call, slot.pointee.fd, &event)
+            watch(link, isListening ? EPOLL_CTL_ADD : EPOLL_CTL_DEL)
         }
     }
 
     // MARK: Reading
 
     private mutating func turn() {
-        let count = unsafe epoll_wait(epollFD, ready, Int32(Self.eventsPerTurn), Self.tickMs)
+        let waitMs = due.isEmpty ? Self.tickMs : 0
+        let count = unsafe epoll_wait(epollFD, ready, Int32(Self.eventsPerTurn), waitMs)
         let nowNs = Clock.monotonicNs()
         wallOffsetNs = WallClock.nowNs() &- nowNs
         for place in 0..<Int(max(count, 0)) {
-            unsafe readOnce(Int(ready[place].data.u64))
+            let link = unsafe Int(ready[place].data.u64)
+            if unsafe links[link].isConnecting { connected(link) } else { readOnce(link) }
         }
-        if count > 0, count < Self.eventsPerTurn { gather() }
-        guard nowNs >= reopenAtNs, !isEnding else { return }
-        reopenAtNs = nowNs + Self.reopenEveryNs
-        for index in 0..<plan.listeners
-        where unsafe slots[index].fd < 0 && slots[index].retryNs > 0
-            && slots[index].retryNs <= nowNs
-        {
-            do throws(SystemError) { try open(index) } catch {}
-        }
+        if count > 0, count < Self.eventsPerTurn, due.isEmpty { gather() }
+        reconnect(nowNs)
     }
 
     private func gather() {
@@ -315,39 +377,20 @@ import Synchronization
         unsafe nanosleep(&span, nil)
     }
 
-    private mutating func readOnce(_ index: Int) {
-        let slot = unsafe slots + index
+    private mutating func readOnce(_ link: Int) {
         var arrivedNs: UInt64 = 0
-        let count = unsafe receive(slot.pointee.fd, arrivedNs: &arrivedNs)
-        if count == 0 { return ended(index) }
+        let count = unsafe receive(links[link].fd, arrivedNs: &arrivedNs)
+        if count == 0 { return lost(link) }
         if count < 0 {
-            if errno != EAGAIN, errno != EINTR { ended(index) }
+            if errno != EAGAIN, errno != EINTR { lost(link) }
             return
         }
         let moment = Moment(nowNs: Clock.monotonicNs(), arrivedNs: arrivedNs)
         unsafe figures.pointee.bytesIn += UInt64(count)
-        let carry = unsafe carries + index * HTTPReplyReader.headBytesMax
-        var used = 0
-        while used < count {
-            let step = unsafe slot.pointee.http.next(
-                UnsafePointer(buffer + used), count - used, carry: carry, known: &known)
-            if unsafe !slot.pointee.isSettled, unsafe slot.pointee.http.status > 0,
-                unsafe slot.pointee.http.isInBody || step.kind == .reply
-            {
-                let isOpen = unsafe slot.pointee.http.status == subscription.status
-                unsafe figures.pointee.connected += isOpen ? 1 : 0
-                unsafe figures.pointee.refused += isOpen ? 0 : 1
-                settle(index)
-            }
-            if step.kind == .violation {
-                unsafe figures.pointee.violations += 1
-                return ended(index)
-            }
-            if step.bodyCount > 0, unsafe slot.pointee.http.status == subscription.status {
-                unsafe noteEvent(
-                    slot, index, buffer + used + step.bodyStart, step.bodyCount, moment)
-            }
-            used += step.consumed
+        if plan.http2Streams == nil {
+            readReply(link, count, moment)
+        } else {
+            readFrames(link, count, moment)
         }
     }
 
@@ -381,10 +424,11 @@ import Synchronization
         }
     }
 
-    private mutating func noteEvent(
-        _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ bytes: UnsafeMutablePointer<UInt8>,
-        _ count: Int, _ moment: Moment
+    /// Takes the next bytes of a listener's stream.
+    mutating func hear(
+        _ index: Int, _ bytes: UnsafeMutablePointer<UInt8>, _ count: Int, _ moment: Moment
     ) {
+        let slot = unsafe slots + index
         var used = 0
         while used < count {
             let rest = unsafe bytes + used
@@ -395,7 +439,7 @@ import Synchronization
         }
     }
 
-    private func hearEvent(
+    private mutating func hearEvent(
         _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ bytes: UnsafeMutablePointer<UInt8>,
         _ count: Int, _ moment: Moment
     ) -> Int {
@@ -405,6 +449,7 @@ import Synchronization
         case .needMore: break
         case .idle:
             if step.hasComment { unsafe figures.pointee.comments += 1 }
+            if step.idCount > 0 { unsafe keep(step.id, step.idCount, index) }
         case .event:
             if let data = unsafe step.data {
                 unsafe note(slot, index, LiveMessage(step, data: data), moment)
@@ -416,18 +461,18 @@ import Synchronization
         return step.consumed
     }
 
-    private func hearMessage(
+    private mutating func hearMessage(
         _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ bytes: UnsafeMutablePointer<UInt8>,
         _ count: Int, _ moment: Moment
     ) -> Int {
-        let step = unsafe slot.pointee.webSocket.next(bytes, count)
+        let step = unsafe links[index].webSocket.next(bytes, count)
         switch step.kind {
         case .needMore, .close: break
         case .pong: unsafe figures.pointee.comments += 1
         case .ping:
             unsafe figures.pointee.comments += 1
             if let data = unsafe step.data {
-                unsafe pong(slot.pointee.fd, data, step.dataCount)
+                unsafe pong(links[index].fd, data, step.dataCount)
             }
         case .message:
             if let data = unsafe step.data {
@@ -453,12 +498,19 @@ import Synchronization
         }
     }
 
-    private func note(
+    private mutating func note(
         _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ message: LiveMessage, _ moment: Moment
     ) {
-        if message.idCount > 0 { unsafe keep(message, slot, index) }
+        if message.idCount > 0 { unsafe keep(message.id, message.idCount, index) }
         switch message.kind {
-        case .change: break
+        case .change:
+            if unsafe slot.pointee.isAway {
+                unsafe slot.pointee.isAway = false
+                unsafe figures.pointee.back.record(moment.nowNs - stormNs)
+            }
+        case .following:
+            settle(index, isOpen: true)
+            return
         case .lagged:
             unsafe figures.pointee.lagged += 1
             let skipped = message.skipped
@@ -540,84 +592,13 @@ import Synchronization
     }
 
     /// Saves the event id from which the listener resumes after a reconnect.
-    private func keep(_ message: LiveMessage, _ slot: UnsafeMutablePointer<Slot>, _ index: Int) {
-        guard let id = unsafe message.id, message.idCount <= SubscriptionText.idBytesMax else {
-            unsafe slot.pointee.idCount = 0
+    private func keep(_ id: UnsafePointer<UInt8>?, _ count: Int, _ index: Int) {
+        guard let id = unsafe id, count <= SubscriptionText.idBytesMax else {
+            unsafe slots[index].idCount = 0
             return
         }
-        unsafe slot.pointee.idCount = UInt16(message.idCount)
-        unsafe memcpy(ids + index * SubscriptionText.idBytesMax, id, message.idCount)
-    }
-
-    // MARK: Connections
-
-    private mutating func open(_ index: Int) throws(SystemError) {
-        let slot = unsafe slots + index
-        unsafe slot.pointee.retryNs = retryTime(slot)
-        let fd: Int32
-        do throws(SystemError) {
-            fd = try peer.connect(number: index * plan.threads + plan.thread)
-        } catch {
-            unsafe figures.pointee.connectFailures += 1
-            throw error
-        }
-        var on: Int32 = 1
-        unsafe setsockopt(
-            fd, SOL_SOCKET, Self.timestampNs, &on, socklen_t(MemoryLayout<Int32>.size))
-        let count = unsafe ask(slot, index)
-        let sent = unsafe send(fd, buffer, count, Int32(MSG_NOSIGNAL))
-        guard sent == count else {
-            let code = errno
-            close(fd)
-            unsafe figures.pointee.connectFailures += 1
-            throw SystemError("send", code, hint: "the server closed at once")
-        }
-        unsafe slot.pointee.fd = fd
-        unsafe slot.pointee.http = HTTPReplyReader()
-        unsafe slot.pointee.stream.reset()
-        unsafe slot.pointee.webSocket.reset()
-        unsafe slot.pointee.account.connected(isResuming: slot.pointee.idCount > 0)
-        var event = unsafe epoll_event()
-        unsafe event.events = EPOLLIN.rawValue
-        unsafe event.data.u64 = UInt64(index)
-        guard unsafe epoll_ctl(epollFD, EPOLL_CTL_ADD, fd, &event) == 0 else {
-            throw SystemError("epoll_ctl", errno, hint: "raise fs.epoll.max_user_watches")
-        }
-    }
-
-    /// Writes the prepared request to the buffer, and adds the id to resume from if there is one.
-    private func ask(_ slot: UnsafeMutablePointer<Slot>, _ index: Int) -> Int {
-        unsafe request.write(to: buffer, key: slot.pointee.key)
-        if unsafe slot.pointee.isSettled { unsafe figures.pointee.reconnects += 1 }
-        guard unsafe slot.pointee.idCount > 0 else { return request.count }
-        unsafe figures.pointee.resumed += 1
-        let id = unsafe UnsafeBufferPointer(
-            start: ids + index * SubscriptionText.idBytesMax, count: Int(slot.pointee.idCount))
-        let first = unsafe Array(UnsafeBufferPointer(start: buffer, count: request.count))
-        let text = unsafe subscription.resuming(first, from: Array(id))
-        for (place, byte) in text.enumerated() { unsafe buffer[place] = byte }
-        return text.count
-    }
-
-    private func retryTime(_ slot: UnsafeMutablePointer<Slot>) -> UInt64 {
-        unsafe Clock.monotonicNs() + UInt64(slot.pointee.retryMs) * 1_000_000
-    }
-
-    private mutating func settle(_ index: Int) {
-        let slot = unsafe slots + index
-        guard unsafe !slot.pointee.isSettled else { return }
-        unsafe slot.pointee.isSettled = true
-        settled += 1
-    }
-
-    /// Closes an ended stream. The listener reconnects after a delay, as a browser does.
-    private mutating func ended(_ index: Int) {
-        let slot = unsafe slots + index
-        unsafe close(slot.pointee.fd)
-        unsafe slot.pointee.fd = -1
-        unsafe slot.pointee.retryNs = retryTime(slot)
-        unsafe figures.pointee.disconnects += 1
-        settle(index)
+        unsafe slots[index].idCount = UInt16(count)
+        unsafe memcpy(ids + index * SubscriptionText.idBytesMax, id, count)
     }
 }
 

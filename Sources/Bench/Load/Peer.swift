@@ -52,10 +52,12 @@ struct Peer: Sendable {
         !isIPv6 && UInt32(bigEndian: storage.sin_addr.s_addr) >> 24 == 127
     }
 
-    /// A connected socket, by a plain connect(2). `number` chooses the source address.
-    func connect(number: Int) throws(SystemError) -> Int32 {
+    /// A connected socket, by a plain connect(2). `number` chooses the source address. Unless
+    /// it `waits`, the socket is non-blocking and may still be connecting.
+    func connect(number: Int, waits: Bool = true) throws(SystemError) -> Int32 {
         let family = isIPv6 ? AF_INET6 : AF_INET
-        let fd = socket(family, Int32(SOCK_STREAM.rawValue) | Int32(SOCK_CLOEXEC.rawValue), 0)
+        let flags = SOCK_CLOEXEC.rawValue | (waits ? 0 : SOCK_NONBLOCK.rawValue)
+        let fd = socket(family, Int32(SOCK_STREAM.rawValue | flags), 0)
         guard fd >= 0 else {
             throw SystemError(
                 "socket", errno, hint: "raise ulimit -n, or ask for fewer connections")
@@ -84,6 +86,7 @@ struct Peer: Sendable {
             var address = storage
             code = unsafe Self.withAddress(&address) { unsafe Glibc.connect(fd, $0, $1) }
         }
+        if code != 0, !waits, errno == EINPROGRESS { return fd }
         guard code == 0 || (errno == EINTR && Self.isConnected(fd)) else {
             throw Self.failed(fd, "connect")
         }

@@ -20,7 +20,7 @@ import Glibc
     private let wordsPlace: Int
     private let wordsCount: Int
 
-    private init(_ text: [UInt8], isStamped: Bool) {
+    private init(_ text: [UInt8], isStamped: Bool, isText: Bool = true) {
         count = text.count
         unsafe bytes = .allocate(capacity: max(text.count, 1))
         for (place, byte) in text.enumerated() { unsafe bytes[place] = byte }
@@ -29,7 +29,7 @@ import Glibc
         let zeroes = [UInt8](repeating: 0x30, count: Stamp.byteCount - 4)
         let words = text.reversed().drop { $0 != Self.wordsMark }.prefix { $0 == Self.wordsMark }
         wordsCount = words.count
-        wordsPlace = text.firstIndex(of: Self.wordsMark) ?? -1
+        wordsPlace = isText ? text.firstIndex(of: Self.wordsMark) ?? -1 : -1
         stampPlace = isStamped ? Self.place(of: Array("ntb1".utf8) + zeroes, in: text) ?? -1 : -1
     }
 
@@ -49,6 +49,12 @@ import Glibc
             head += "Content-Length: \(body.count)\r\n"
         }
         return RequestTemplate(Array((head + "\r\n").utf8) + (body ?? []), isStamped: isStamped)
+    }
+
+    /// The header block of a GET over HTTP/2.
+    static func http2(path: String, host: String, headers: [String]) -> RequestTemplate {
+        let block = HTTP2Frames.get(path: withKey(path), host: host, headers: headers)
+        return RequestTemplate(block, isStamped: false, isText: false)
     }
 
     /// A RESP command. A word that `withKey` made is a placeholder for the key.

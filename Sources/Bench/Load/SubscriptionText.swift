@@ -7,6 +7,7 @@ struct SubscriptionText: Sendable {
     let host: String
     let headers: [String]
     let isWebSocket: Bool
+    var isHTTP2 = false
 
     /// Ids are opaque and short. A listener does not resume from a longer one.
     static let idBytesMax = 192
@@ -20,9 +21,9 @@ struct SubscriptionText: Sendable {
 
     /// Each thread makes its own template.
     var template: RequestTemplate {
-        .http(
-            method: "GET", path: path, host: host,
-            headers: headers + (isWebSocket ? Self.upgrade : ["Accept: text/event-stream"]))
+        let all = headers + (isWebSocket ? Self.upgrade : ["Accept: text/event-stream"])
+        if isHTTP2 { return .http2(path: path, host: host, headers: all) }
+        return .http(method: "GET", path: path, host: host, headers: all)
     }
 
     /// The status that opens a stream.
@@ -31,6 +32,7 @@ struct SubscriptionText: Sendable {
     /// Adds the id to resume from to the request, as `Last-Event-ID`. A WebSocket uses
     /// `lastEventId` in the query, because browsers cannot set its headers.
     func resuming(_ request: [UInt8], from id: [UInt8]) -> [UInt8] {
+        if isHTTP2 { return request + HTTP2Frames.field("last-event-id", id) }
         guard isWebSocket else {
             // Insert the field before the empty line that ends the head.
             return Array(request[..<(request.count - 2)]) + Array("Last-Event-ID: ".utf8) + id
@@ -59,7 +61,7 @@ struct SubscriptionText: Sendable {
 
 /// A received event, from either an event stream or the JSON object of a WebSocket message.
 @safe struct LiveMessage {
-    enum Kind { case change, reset, lagged, bye }
+    enum Kind { case change, reset, lagged, bye, following }
 
     var kind = Kind.change
     var data: UnsafeMutablePointer<UInt8>
@@ -73,6 +75,7 @@ struct SubscriptionText: Sendable {
         if unsafe equal(name, count, "lagged") { return .lagged }
         if unsafe equal(name, count, "reset") { return .reset }
         if unsafe equal(name, count, "bye") { return .bye }
+        if unsafe equal(name, count, "following") { return .following }
         return .change
     }
 

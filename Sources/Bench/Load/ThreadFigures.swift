@@ -71,4 +71,6 @@ struct RunControl: ~Copyable {
     let sendersDone = Atomic<Int>(0)
     /// The run must end now and report its results so far.
     let interrupted = Atomic<Bool>(false)
+    /// When the restarted server was ready, and all listeners may return; 0 before.
+    let stormNs = Atomic<UInt64>(0)
 }

@@ -7,8 +7,8 @@ enum Help {
         var text = """
             needletail-bench: load for Needletail and its like, timed honestly.
 
-            Usage: needletail-bench get|put|mixed|push|hold|resp [TARGET] [options]
-                   needletail-bench verify [options]
+            Usage: needletail-bench get|put|mixed|push|hold|drops|resp [TARGET] [options]
+                   needletail-bench verify|storm [options]
                    needletail-bench --compare A.json B.json
                    needletail-bench --help
 
@@ -22,6 +22,10 @@ enum Help {
                        each took, by our clock and by the kernel's receive time; what was missed,
                        doubled, out of order or stale; when the last listener had it
               hold     keep --listeners idle event streams: what one costs the server
+              drops    push, while listeners lose their network again and again: which share of the
+                       events arrives, and whether every listener ends at its key's true state
+              storm    start a node and restart it; all --listeners reconnect at once: how long until
+                       the last is live again, and how long other clients wait meanwhile
               resp     GET, SET, INCR, LPUSH, LPOP or PING over RESP, against any Redis
               verify   start a node, run the canonical workload, and hold each promise against what
                        was measured; exit code 1 when one does not hold
@@ -30,6 +34,9 @@ enum Help {
               needletail-bench get 127.0.0.1:6660/health --duration 5s
               needletail-bench mixed --rate 20000 --keys 100000 --distribution zipf --fill --user me
               needletail-bench push --listeners 5000 --rate 20 --pid $(pidof needletail)
+              needletail-bench push --h2 100 --listeners 100000 --keys 100000 --rate 1000 --user me
+              needletail-bench drops --log --user me
+              needletail-bench verify --html my-vps.html
               needletail-bench resp 127.0.0.1:6379 --command set --pipeline 16
               needletail-bench get :6660/health --json > a.json
 

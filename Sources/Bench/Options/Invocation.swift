@@ -18,7 +18,8 @@ enum Invocation {
         if arguments.contains("--help") || arguments.contains("-h") { return .print(Help.text) }
         guard let first = arguments.first else {
             throw UsageError(
-                "say what to run: get, put, mixed, push, hold, resp or verify; see --help")
+                "say what to run: get, put, mixed, push, hold, drops, storm, resp or verify; see --help"
+            )
         }
         if first == "--compare" {
             guard arguments.count == 3 else {
@@ -28,8 +29,8 @@ enum Invocation {
         }
         guard let command = Settings.Command(rawValue: first) else {
             throw UsageError(
-                "\(Values.quoted(first)): is none of get, put, mixed, push, hold, resp, "
-                    + "verify, --compare and --help")
+                "\(Values.quoted(first)): is none of get, put, mixed, push, hold, drops, "
+                    + "storm, resp, verify, --compare and --help")
         }
         var settings = Settings()
         settings.command = command
@@ -41,10 +42,10 @@ enum Invocation {
                 given.insert(try take(word, &rest, &settings))
                 continue
             }
-            guard !hasTarget, command != .verify else {
+            guard !hasTarget, !settings.startsNode else {
                 throw UsageError(
                     "\(Values.quoted(word)): one word too many; needletail-bench takes a command, "
-                        + "one target (verify none) and options")
+                        + "one target (verify and storm none) and options")
             }
             hasTarget = true
             guard Values.target(word, &settings) else {
@@ -82,6 +83,24 @@ enum Invocation {
         return option.name
     }
 
+    private static func settleListening(
+        _ settings: inout Settings, _ given: Set<String>, isLive: Bool
+    ) throws(UsageError) {
+        if settings.http2Streams != nil, !isLive || settings.isWebSocket || settings.stopped > 0 {
+            throw UsageError("--h2: is for listeners, and goes with neither --ws nor --stopped")
+        }
+        if settings.stopped > 0, settings.command == .drops || settings.command == .storm {
+            throw UsageError("--stopped: is for push")
+        }
+        guard settings.followsLog else { return }
+        guard isLive, !settings.startsNode else {
+            throw UsageError("--log: is for push, hold and drops")
+        }
+        // An append to a key that an earlier run has written with PUT would be refused.
+        if !given.contains("table") { settings.table = "bench-log" }
+        settings.useLogs()
+    }
+
     /// Applies the defaults that depend on the command, and checks for conflicting options.
     private static func settle(
         _ settings: inout Settings, _ given: Set<String>
@@ -92,9 +111,16 @@ enum Invocation {
             if !given.contains("connections") { settings.connections = 4 }
             if settings.rate == nil { settings.rate = 20 }
             settings.size = max(settings.size, Stamp.byteCount)
-            if settings.requests != nil {
-                throw UsageError("--requests: push takes --rate and --duration instead")
-            }
+        case .drops:
+            if !given.contains("keys") { settings.keys = min(100, settings.listeners) }
+            // One connection gives the writes an order, so that a state tells which ones it covers.
+            if !given.contains("connections") { settings.connections = 1 }
+            if !given.contains("drain") { settings.drainMs = settings.outageMs + 5_000 }
+            if settings.rate == nil { settings.rate = 300 }
+            settings.size = max(settings.size, Stamp.byteCount)
+            if settings.outageMs == 0 { throw UsageError("--outage: must be longer than 0") }
+        case .storm:
+            if !given.contains("listeners") { settings.listeners = Promise.stormListeners }
         case .hold:
             if !given.contains("keys") { settings.keys = 1 }
         case .resp:
@@ -109,7 +135,12 @@ enum Invocation {
                     ? "--stopped: \(settings.stopped) is more than the listeners there are"
                     : "--writers: \(settings.writers) is more than the connections they share")
         }
-        let isLive = settings.command == .push || settings.command == .hold
+        if settings.publishes, settings.requests != nil {
+            throw UsageError(
+                "--requests: \(settings.command.rawValue) takes --rate and --duration instead")
+        }
+        let isLive = settings.publishes || settings.command == .hold || settings.command == .storm
+        try settleListening(&settings, given, isLive: isLive)
         if settings.usesTLS, isLive || settings.command == .verify {
             throw UsageError("--tls: is for get, put, mixed and resp")
         }
@@ -117,7 +148,7 @@ enum Invocation {
             throw UsageError("--tls: --user logs in without TLS; give a token with --header")
         }
         if isLive, !given.contains("sources"), settings.host.hasPrefix("127.") {
-            settings.sources = max(1, (settings.listeners + 9_999) / 10_000)
+            settings.sources = max(1, (settings.sockets + 9_999) / 10_000)
         }
         if settings.requests != nil { settings.warmupMs = 0 }
         let sharing = isLive ? settings.listeners : settings.connections

@@ -4,9 +4,9 @@ struct Option: Sendable {
     enum Section: String, CaseIterable, Sendable {
         case much = "How much"
         case what = "Of what"
-        case live = "Live updates (push, hold)"
+        case live = "Live updates (push, hold, drops, storm)"
         case how = "How"
-        case verify = "verify"
+        case verify = "verify and storm"
         case print = "What is printed"
     }
 
@@ -168,7 +168,7 @@ struct Option: Sendable {
         ) { $1.table = $0 },
         number(
             "keys", .what, 1...RequestTemplate.keysMax,
-            "How many keys: key00000000 and on. Default: 10000; push: 1 unless given."
+            "How many keys: key00000000 and on. Default: 10000; push and hold: 1; drops: 100."
         ) { $1.keys = $0 },
         Option(
             "size", .what, "BYTES", "a size up to 64MiB, such as 100, 4KiB or 1MiB",
@@ -210,8 +210,8 @@ struct Option: Sendable {
 
     private static let live: [Option] = [
         number(
-            "listeners", .live, 1...100_000,
-            "Streams that listen, dealt to the keys in turn. Default: 1000."
+            "listeners", .live, 1...4_000_000,
+            "Streams that listen, dealt to the keys in turn. Default: 1000; storm: 15000."
         ) {
             $1.listeners = $0
         },
@@ -226,6 +226,20 @@ struct Option: Sendable {
         flag("ws", .live, "Listen by WebSocket instead of an event stream.") {
             $0.isWebSocket = true
         },
+        number(
+            "h2", .live, 1...1000,
+            "Listen over HTTP/2 without TLS, with so many streams on each socket, as a proxy does."
+        ) { $1.http2Streams = $0 },
+        flag(
+            "log", .live,
+            "Events are entries of logs, and listeners follow those. The default table is "
+                + "bench-log then."
+        ) { $0.followsLog = true },
+        time(
+            "outage", .live,
+            "drops: a listener is without its network for so long, and then has it for as long. "
+                + "Default: 2s."
+        ) { $1.outageMs = $0 },
         time(
             "stale", .live,
             "An event that arrives so long after its stamp is counted as stale. Default: 1s."
@@ -264,7 +278,7 @@ struct Option: Sendable {
         number(
             "sources", .how, 1...65_000,
             "Source addresses of 127.0.0.0/8 to connect from; one has some 28000 ports. Default: "
-                + "1, and for push and hold one for each 10000 listeners on loopback."
+                + "1, and for listeners one for each 10000 sockets on loopback."
         ) { $1.sources = $0 },
         Option(
             "cpus", .how, "LIST", "processor numbers with commas, such as 1 or 2,3",
@@ -327,6 +341,10 @@ struct Option: Sendable {
         flag("json", .print, "Print the result as JSON on stdout, for programs and --compare.") {
             $0.isJSON = true
         },
+        text(
+            "html", .print, "FILE", "a path",
+            "Also write the result as one HTML page with latency charts. It needs no other file."
+        ) { $1.htmlPath = $0 },
         flag("quiet", .print, "No progress line on stderr.") { $0.isQuiet = true },
         text("label", .print, "TEXT", "a line of text", "Kept in the result, to tell runs apart.") {
             $1.label = $0

@@ -1,6 +1,8 @@
 /// All options of a run, typed and within range.
 struct Settings: Sendable {
-    enum Command: String, CaseIterable, Sendable { case get, put, mixed, push, hold, resp, verify }
+    enum Command: String, CaseIterable, Sendable {
+        case get, put, mixed, push, hold, drops, storm, resp, verify
+    }
     enum DriverChoice: String, CaseIterable, Sendable { case auto, uring, epoll }
     enum RESPCommand: String, CaseIterable, Sendable {
         case get, set, mixed, ping, incr, lpush, lpop
@@ -42,6 +44,10 @@ struct Settings: Sendable {
     var writers = 1
     var stopped = 0
     var isWebSocket = false
+    /// The streams on each socket of HTTP/2; nil: HTTP/1.1.
+    var http2Streams: Int?
+    var followsLog = false
+    var outageMs = 2_000
     var staleMs = 1_000
     var subscribePath: String?
     var publishPath: String?
@@ -68,9 +74,24 @@ struct Settings: Sendable {
 
     // Output.
     var isJSON = false
+    var htmlPath: String?
     var isQuiet = false
     var label = ""
 
     var target: String { "\(host.contains(":") ? "[\(host)]" : host):\(port)" }
+    var sockets: Int { (listeners + (http2Streams ?? 1) - 1) / (http2Streams ?? 1) }
+    /// Whether the run writes events for listeners.
+    var publishes: Bool { command == .push || command == .drops }
+    var startsNode: Bool { command == .verify || command == .storm }
     var keyPath: String { path ?? "/\(table)/key/\(RequestTemplate.keyPlaceholder)" }
+
+    /// Appends events to logs and follows them, unless other paths were given.
+    mutating func useLogs() {
+        let key = RequestTemplate.keyPlaceholder
+        followsLog = true
+        subscribePath = subscribePath ?? "/\(table)/subscribe/\(key)?from=end"
+        guard publishPath == nil else { return }
+        publishPath = "/\(table)/append/\(key)"
+        publishMethod = "POST"
+    }
 }

@@ -9,14 +9,14 @@ extension Report {
 
     mutating func add(_ figures: borrowing ThreadFigures, settings: Settings) {
         let seconds = Double(figures.endNs &- figures.startNs) / 1e9
-        if settings.command == .push {
+        if settings.publishes {
             add(Latency("publish", figures.writes))
         } else {
             let isRead = figures.writes.count == 0
             add(Latency(isRead ? "latency" : "read", figures.reads))
             add(Latency(figures.reads.count == 0 ? "latency" : "write", figures.writes))
         }
-        let isPush = settings.command == .push
+        let isPush = settings.publishes
         let prefix = isPush ? "publish_" : ""
         add("seconds", seconds, .seconds, "measured")
         add(

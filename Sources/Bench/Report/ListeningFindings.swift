@@ -33,6 +33,11 @@ extension Report {
         add(
             "bytes_in", Double(heard.bytesIn) / (seconds + Double(settings.warmupMs) / 1000),
             .bytes, "a second, warm-up included")
+        let owed = heard.deliveries + heard.missed + heard.conflated
+        if owed > 0 {
+            let share = Double(heard.deliveries) / Double(owed) * 100
+            add("arrived", share, .share, "of the events that listeners were to hear")
+        }
         add("missed", heard.missed, "events that a listener never heard, and was not told of")
         add("duplicates", heard.duplicates, "events that a listener heard again")
         add("out_of_order", heard.outOfOrder, "events heard after a later one of their key")
@@ -56,10 +61,12 @@ extension Report {
 
     mutating func addStreams(_ heard: borrowing ListenerFigures, asked: Int) {
         add("streams", heard.connected, "opened, of \(asked)")
+        add("streams_at_end", heard.openAtEnd, "still open, or open again")
         add(
             "connect_seconds", Double(heard.connectNs) / 1e9, .seconds,
             "to open all of them, heads included")
         let rest: [(String, UInt64, String)] = [
+            ("outages", heard.outages, "times that a listener lost its network"),
             ("initial", heard.initial, "first events that were the present state"),
             ("foreign", heard.foreign, "events without a stamp of this run"),
             ("conflated", heard.conflated, "events left out of which the stream said so"),

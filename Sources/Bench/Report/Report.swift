@@ -35,7 +35,7 @@ struct Report {
     /// One number. A name with a dot belongs to a group: `server.cpu_percent`.
     struct Figure {
         enum Unit: String {
-            case count = "", perSecond = "/s", bytes, percent = "%", us, ms, seconds = "s"
+            case count = "", perSecond = "/s", bytes, percent = "%", share, us, ms, seconds = "s"
         }
 
         let name: String

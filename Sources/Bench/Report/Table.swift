@@ -48,11 +48,17 @@ enum Cells {
         case .count: grouped(value)
         case .perSecond: grouped(value) + "/s"
         case .percent: decimals(value, 1) + "%"
+        case .share: share(value)
         case .us: decimals(value, 2) + "us"
         case .ms: decimals(value, value < 10 ? 2 : 0) + "ms"
         case .seconds: decimals(value, 1) + "s"
         case .bytes: bytes(value)
         }
+    }
+
+    /// A percentage that is rounded down, so that only all of something reads as 100 %.
+    static func share(_ percent: Double) -> String {
+        percent == 100 ? "100 %" : decimals((percent * 100).rounded(.down) / 100, 2) + " %"
     }
 
     static func decimals(_ value: Double, _ digits: Int) -> String {

@@ -14,7 +14,7 @@ struct Watch {
 
     private let settings: Settings
     private let fromNs: UInt64
-    private let isShown: Bool
+    private var line: Progress
 
     private static let pollUs: UInt32 = 20_000
     private static let showEveryNs: UInt64 = 500_000_000
@@ -22,7 +22,7 @@ struct Watch {
     init(settings: Settings, startNs: UInt64) {
         self.settings = settings
         fromNs = startNs + UInt64(settings.warmupMs) * 1_000_000
-        isShown = !settings.isQuiet && isatty(2) == 1
+        line = Progress(settings)
     }
 
     /// Returns when all senders are done.
@@ -54,28 +54,24 @@ struct Watch {
             if Interrupt.hasCome {
                 unsafe control.pointee.interrupted.store(true, ordering: .relaxed)
             }
-            if isShown, nowNs > shownNs + Self.showEveryNs {
+            if nowNs > shownNs + Self.showEveryNs {
                 let count = progress()
-                let rate = Double(count - shownCount) * 1e9 / Double(nowNs - shownNs)
+                let rate = Double(count &- shownCount) * 1e9 / Double(nowNs - shownNs)
                 show(nowNs, shownNs == 0 ? 0 : rate)
                 shownNs = nowNs
                 shownCount = count
             }
             usleep(Self.pollUs)
         }
-        if isShown { Output.error("\r" + String(repeating: " ", count: 60) + "\r") }
+        line.clear()
     }
 
-    private func show(_ nowNs: UInt64, _ rate: Double) {
-        let place =
-            nowNs < fromNs
-            ? "warming up"
-            : "\((nowNs - fromNs) / 1_000_000_000) s"
-                + (settings.requests == nil ? " of \((settings.durationMs + 999) / 1000) s" : "")
-        let text =
-            "\r\(settings.command.rawValue): \(place), "
-            + Cells.value(rate.rounded(), .perSecond)
-        Output.error(Cells.left(text, 60))
+    private mutating func show(_ nowNs: UInt64, _ rate: Double) {
+        let speed = Cells.value(rate.rounded(), .perSecond)
+        guard nowNs >= fromNs else { return line.show("warming up, \(speed)") }
+        let seconds = (nowNs - fromNs) / 1_000_000_000
+        guard settings.requests == nil else { return line.show("\(seconds) s, \(speed)") }
+        line.show("measuring", seconds, of: (settings.durationMs + 999) / 1000, "s, \(speed)")
     }
 
     /// The machine's busy CPU seconds, minus those of this process and the server.
@@ -92,6 +88,45 @@ struct Watch {
         let servers = Double((server.userNs ?? 0) + (server.systemNs ?? 0)) / 1e9
         return busy / Double(max(sysconf(Int32(_SC_CLK_TCK)), 1)) - servers
             - Double(own.tv_sec) - Double(own.tv_nsec) / 1e9
+    }
+}
+
+/// One line on stderr that says how far a run is. Only a terminal gets it.
+struct Progress {
+    private let command: String
+    private let isShown: Bool
+    private var shownNs: UInt64 = 0
+
+    private static let showEveryNs: UInt64 = 100_000_000
+    private static let barColumns = 20
+    /// Returns to the start of the line and erases it.
+    private static let erase = "\r\u{1B}[K"
+
+    init(_ settings: Settings) {
+        command = settings.command.rawValue
+        isShown = !settings.isQuiet && isatty(2) == 1
+    }
+
+    mutating func show(_ text: @autoclosure () -> String) {
+        guard isShown, Clock.monotonicNs() >= shownNs + Self.showEveryNs else { return }
+        shownNs = Clock.monotonicNs()
+        Output.error("\(Self.erase)\(command): \(text())")
+    }
+
+    mutating func show(_ step: String, _ done: UInt64, of all: Int, _ unit: String) {
+        show("\(step) \(Self.bar(min(Int(done), all), of: all)) \(unit)")
+    }
+
+    func clear() {
+        if shownNs > 0 { Output.error(Self.erase) }
+    }
+
+    static func bar(_ done: Int, of all: Int) -> String {
+        let full = done * barColumns / max(all, 1)
+        let bar =
+            String(repeating: "#", count: full) + String(repeating: ".", count: barColumns - full)
+        return
+            "[\(bar)] \(Cells.value(Double(done), .count)) of \(Cells.value(Double(all), .count))"
     }
 }
 
@@ -116,7 +151,18 @@ enum Output {
 
     static func print(_ text: String) { put(text, to: 1) }
 
-    private static func put(_ text: String, to fd: Int32) {
+    /// Creates or replaces a file.
+    static func save(_ text: String, at path: String) throws(RunError) {
+        let fd = unsafe open(path, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0o644)
+        defer { if fd >= 0 { close(fd) } }
+        guard fd >= 0, put(text, to: fd) else {
+            throw RunError(
+                "\(SystemError("write \(path)", errno, hint: "give --html another path"))")
+        }
+    }
+
+    @discardableResult
+    private static func put(_ text: String, to fd: Int32) -> Bool {
         let bytes = Array(text.utf8)
         var sent = 0
         while sent < bytes.count {
@@ -124,8 +170,9 @@ enum Output {
                 unsafe write(fd, buffer.baseAddress! + sent, bytes.count - sent)
             }
             if count < 0, errno == EINTR { continue }
-            if count <= 0 { return }
+            if count <= 0 { return false }
             sent += count
         }
+        return true
     }
 }

@@ -1,10 +1,11 @@
 /// One performance promise: the figure that decides PASS or FAIL, and our own stricter aim.
 struct Promise: Sendable {
-    enum Unit: Sendable { case bytes, ms }
+    enum Unit: String, Sendable { case bytes, ms, percent }
 
     let name: String
     let says: String
-    /// The most that passes, in `unit`. If it is nil, only the workload must be complete.
+    /// The most that passes, in `unit`; of a percentage, the least. If it is nil, only the
+    /// workload must be complete.
     let promised: Double?
     /// Shown beside the promise, and never judged.
     let ours: Double
@@ -12,6 +13,7 @@ struct Promise: Sendable {
 
     /// The number of records in the canonical workload. The memory and disk promises refer to it.
     static let records = 100_000
+    static let stormListeners = 15_000
 
     static let table: [Promise] = [
         Promise(
@@ -35,6 +37,15 @@ struct Promise: Sendable {
         Promise(
             name: "broadcast", says: "one write reaches all 5,000 listeners",
             promised: nil, ours: 200, unit: .ms),
+        Promise(
+            name: "drops", says: "log entries that arrive despite outages", promised: 100,
+            ours: 100, unit: .percent),
+        Promise(
+            name: "drops-key", says: "listeners that end at the true state", promised: 100,
+            ours: 100, unit: .percent),
+        Promise(
+            name: "storm", says: "15,000 listeners live again after /ready", promised: 5000,
+            ours: 2000, unit: .ms),
     ]
 }
 
@@ -44,10 +55,14 @@ struct Verdicts {
         let promise: Promise
         /// nil when it could not be measured; then `remark` says why.
         let measured: Double?
-        let remark: String
+        var remark: String
 
         /// False if part of the workload was lost or skipped. The promise then counts as not kept.
         let isWhole: Bool
+        /// The machine allowed fewer listeners than the promise names, so the line can't pass.
+        var isPartial = false
+        /// The latencies behind the figure, for charts.
+        var latencies: [Report.Latency] = []
     }
 
     var conditions: [String] = []
@@ -61,8 +76,12 @@ struct Verdicts {
     func holds(_ line: Line) -> Bool {
         guard let measured = line.measured, line.isWhole else { return false }
         guard judgesFigures, let promised = line.promise.promised else { return true }
-        return measured <= promised
+        return line.promise.unit == .percent ? measured >= promised : measured <= promised
     }
+
+    func word(_ line: Line) -> String { !holds(line) ? "FAIL" : line.isPartial ? "PART" : "PASS" }
+
+    func count(_ word: String) -> Int { lines.count { self.word($0) == word } }
 
     // MARK: Printing
 
@@ -76,17 +95,18 @@ struct Verdicts {
             text += Cells.right(promise.promised.map { Self.value($0, promise.unit) } ?? "-", 10)
             text += Cells.right(Self.value(promise.ours, promise.unit), 10)
             text += Cells.right(line.measured.map { Self.value($0, promise.unit) } ?? "-", 12)
-            text += holds(line) ? "  PASS" : "  FAIL"
+            text += "  " + word(line)
             text += line.remark.isEmpty ? "\n" : "  \(line.remark)\n"
         }
-        let failed = lines.count { !holds($0) }
-        return text + "\n\(lines.count - failed) passed, \(failed) failed\n"
+        text += "\n\(count("PASS")) passed, \(count("FAIL")) failed"
+        return text + (count("PART") > 0 ? ", \(count("PART")) measured in part\n" : "\n")
     }
 
-    private static func value(_ value: Double, _ unit: Promise.Unit) -> String {
+    static func value(_ value: Double, _ unit: Promise.Unit) -> String {
         switch unit {
         case .bytes: Cells.decimals(value / 1e6, value < 100e6 ? 1 : 0) + " MB"
         case .ms: Cells.decimals(value, value < 10 ? 2 : 0) + " ms"
+        case .percent: Cells.share(value)
         }
     }
 
@@ -94,11 +114,12 @@ struct Verdicts {
         let lines = lines.map { line in
             JSONValue.object([
                 ("target", .string(line.promise.name)), ("says", .string(line.promise.says)),
-                ("unit", .string(line.promise.unit == .ms ? "ms" : "bytes")),
+                ("unit", .string(line.promise.unit.rawValue)),
                 ("promised", line.promise.promised.map { .number($0) } ?? .null),
                 ("ours", .number(line.promise.ours)),
                 ("measured", line.measured.map { .number($0) } ?? .null),
-                ("holds", .bool(holds(line))), ("remark", .string(line.remark)),
+                ("holds", .bool(holds(line))), ("partial", .bool(line.isPartial)),
+                ("remark", .string(line.remark)),
             ])
         }
         return .object([

@@ -14,10 +14,23 @@ struct VerifyRun {
     /// A smoke run must hold on a busy machine, so it waits this long for replies and events.
     private static let smokePatienceMs = 30_000
 
-    private var records: Int { settings.isSmoke ? 1_000 : Promise.records }
+    private static let dropsMsMax = 8_000
+    /// The files that the node and this program need beside the listeners' sockets.
+    private static let otherFiles = 300
+
+    private var records: Int {
+        let usual = settings.isSmoke ? 1_000 : Promise.records
+        return settings.command == .storm ? max(usual, settings.listeners) : usual
+    }
     private var listeners: Int { settings.isSmoke ? 50 : 5_000 }
 
-    func verdicts() throws(RunError) -> Verdicts {
+    /// How many listeners fit a limit of open files. A node keeps a part of it for other clients.
+    static func listenersMax(files: Int) -> Int { max((files - otherFiles) / 10 * 8, 1) }
+
+    /// Runs `body` with a node that holds the records, a user's token and the admin's secret.
+    private func withNode<T>(
+        _ body: (inout NodeProcess, String, String) throws(RunError) -> T
+    ) throws(RunError) -> T {
         let directory = try makeDirectory()
         defer { NodeProcess.remove(directory) }
         let secret = "verify-\(getpid())-\(WallClock.nowNs())"
@@ -25,18 +38,50 @@ struct VerifyRun {
             needletail: try needletail(), launcher: settings.launcher, directory: directory,
             adminSecret: secret)
         defer { node.stop() }
-        var verdicts = Verdicts()
-        verdicts.conditions = ["\(records) records of 50 words (\(Self.valueBytes) bytes)"]
-        if settings.isSmoke {
-            verdicts.judgesFigures = false
-            verdicts.conditions += ["\(listeners) listeners", "smoke run: figures are not judged"]
-        }
         printProgress("starting the node")
         _ = try node.start()
         let token = try SignIn.token(
             user: "verify", secret: secret, peer: node.peer, host: node.host)
         printProgress("loading \(records) records")
         try load(node, token)
+        return try body(&node, token, secret)
+    }
+
+    /// The command `storm`.
+    func stormReport() throws(RunError) -> Report {
+        let files = Bench.raiseDescriptorLimit()
+        guard settings.sockets <= Self.listenersMax(files: files) else {
+            throw RunError(
+                "the limit of \(files) open files allows \(Self.listenersMax(files: files)) "
+                    + "sockets: raise ulimit -n, or ask for fewer --listeners")
+        }
+        return try withNode { node, token, _ throws(RunError) in
+            var words = words(node, .storm, token)
+            words.listeners = settings.listeners
+            words.threads = settings.threads
+            words.sources = settings.sources
+            words.isWebSocket = settings.isWebSocket
+            words.http2Streams = settings.http2Streams
+            words.label = settings.label
+            return try StormRun(settings: words).report(restarting: &node)
+        }
+    }
+
+    func verdicts() throws(RunError) -> Verdicts {
+        try withNode { node, token, secret throws(RunError) in
+            try verdicts(&node, token: token, secret: secret)
+        }
+    }
+
+    private func verdicts(
+        _ node: inout NodeProcess, token: String, secret: String
+    ) throws(RunError) -> Verdicts {
+        var verdicts = Verdicts()
+        verdicts.conditions = ["\(records) records of 50 words (\(Self.valueBytes) bytes)"]
+        if settings.isSmoke {
+            verdicts.judgesFigures = false
+            verdicts.conditions += ["\(listeners) listeners", "smoke run: figures are not judged"]
+        }
         let promises = Promise.table.filter(isWanted)
         for (place, promise) in promises.enumerated() {
             guard !Interrupt.hasCome else { throw RunError("interrupted") }
@@ -61,7 +106,7 @@ struct VerifyRun {
     }
 
     private func printProgress(_ text: String) {
-        if !settings.isQuiet { Output.error("verify: \(text)\n") }
+        if !settings.isQuiet { Output.error("\(settings.command.rawValue): \(text)\n") }
     }
 
     // MARK: Before
@@ -156,9 +201,30 @@ struct VerifyRun {
         case "restart": return try restart(promise, &node)
         case "get": return try get(promise, node, token)
         case "push-one": return try push(promise, node, token, listeners: 1)
-        case "push": return try push(promise, node, token, listeners: listeners)
-        default: return try broadcast(promise, node, token)
+        default: break
         }
+        let wanted =
+            switch promise.name {
+            case "storm" where !settings.isSmoke: Promise.stormListeners
+            case "drops", "drops-key": min(listeners, 1_000)
+            default: listeners
+            }
+        let files = Bench.raiseDescriptorLimit()
+        let count = min(wanted, Self.listenersMax(files: files))
+        var line =
+            switch promise.name {
+            case "push": try push(promise, node, token, listeners: count)
+            case "broadcast": try broadcast(promise, node, token, listeners: count)
+            case "storm": try storm(promise, &node, token, listeners: count)
+            default: try drops(promise, node, token, listeners: count)
+            }
+        if count < wanted {
+            line.isPartial = true
+            line.remark =
+                "only \(count) of \(wanted) listeners fit the limit of \(files) open files: raise "
+                + "ulimit -n" + (line.remark.isEmpty ? "" : "; \(line.remark)")
+        }
+        return line
     }
 
     /// Drains the node, measures its files, and starts it again.
@@ -225,7 +291,7 @@ struct VerifyRun {
         let report = try run(words)
         let wrong = (report.figure("requests") ?? 0) - (report.figure("replies_2xx") ?? 0)
         return line(
-            promise, report, report.latency("latency")?["p99"],
+            promise, report, ["latency"], { $0["p99"] },
             wrong > 0 ? "\(Int(wrong)) were not answered with 200" : nil)
     }
 
@@ -241,12 +307,12 @@ struct VerifyRun {
         words.sources = 1
         let report = try run(words)
         return line(
-            promise, report, report.latency("by the kernel")?["p99"],
+            promise, report, ["by the kernel"], { $0["p99"] },
             faults(report, listeners: listeners))
     }
 
     private func broadcast(
-        _ promise: Promise, _ node: NodeProcess, _ token: String
+        _ promise: Promise, _ node: NodeProcess, _ token: String, listeners: Int
     ) throws(RunError) -> Verdicts.Line {
         var words = words(node, .push, token)
         words.table = "verify-broadcast"
@@ -258,8 +324,54 @@ struct VerifyRun {
         words.drainMs = max(words.drainMs, 5_000)
         let report = try run(words)
         return line(
-            promise, report, report.latency("by the kernel, last")?["p50"],
+            promise, report, ["by the kernel, last"], { $0["p50"] },
             faults(report, listeners: listeners))
+    }
+
+    private func drops(
+        _ promise: Promise, _ node: NodeProcess, _ token: String, listeners: Int
+    ) throws(RunError) -> Verdicts.Line {
+        var words = words(node, .drops, token)
+        words.table = "verify-\(promise.name)"
+        words.rate = Self.insertsPerSecond
+        words.listeners = listeners
+        words.keys = max(listeners / 10, 1)
+        words.connections = 1
+        words.warmupMs = 0
+        words.durationMs = min(words.durationMs, Self.dropsMsMax)
+        words.drainMs = max(words.drainMs, words.outageMs + 5_000)
+        if settings.isSmoke { words.outageMs = 100 }
+        if promise.name == "drops" { words.useLogs() }
+        let report = try run(words)
+        var fault = faults(report, listeners: listeners)
+        let arrived = report.figure("arrived")
+        if words.followsLog, arrived != 100 { fault = fault ?? "entries were left out" }
+        if report.figure("resumed") == nil, !settings.isSmoke { fault = fault ?? "nobody resumed" }
+        let behind = (report.figure("behind_at_end") ?? 0) / Double(listeners)
+        return Verdicts.Line(
+            promise: promise, measured: words.followsLog ? arrived : (1 - behind) * 100,
+            remark: fault ?? "\(Int(report.figure("outages") ?? 0)) outages", isWhole: fault == nil,
+            latencies: report.latencies.filter { $0.name == "delivery" })
+    }
+
+    private func storm(
+        _ promise: Promise, _ node: inout NodeProcess, _ token: String, listeners: Int
+    ) throws(RunError) -> Verdicts.Line {
+        var words = words(node, .storm, token)
+        words.listeners = listeners
+        words.sources = 2
+        let report = try StormRun(settings: words).report(restarting: &node)
+        let away = listeners - Int(report.figure("live_again") ?? 0)
+        let failed = Int(report.figure("others_failed") ?? 0)
+        var line = line(
+            promise, report, ["live again", "others' GET"], { $0.maximum },
+            away > 0
+                ? "\(away) listeners did not return"
+                : failed > 0 ? "\(failed) GETs of others failed" : nil)
+        if line.remark.isEmpty, let p99 = report.latency("others' GET")?["p99"] {
+            line.remark = "others' GET p99 \(Verdicts.value(Double(p99) / 1e6, .ms))"
+        }
+        return line
     }
 
     private func faults(_ report: Report, listeners: Int) -> String? {
@@ -276,15 +388,19 @@ struct VerifyRun {
         return words.isEmpty ? nil : words.joined(separator: ", ")
     }
 
+    /// `figure` takes the promise's figure from the first of the latencies that are named.
     private func line(
-        _ promise: Promise, _ report: Report, _ ns: UInt64?, _ fault: String?
+        _ promise: Promise, _ report: Report, _ names: [String],
+        _ figure: (Report.Latency) -> UInt64?, _ fault: String?
     ) -> Verdicts.Line {
+        let ns = report.latency(names[0]).flatMap(figure)
         // A disturbed generator makes a figure worse. The note explains that, but does not change
         // the verdict.
         let caution = settings.isSmoke ? nil : report.cautions.first
         let remark = [fault, caution.map { "note: \($0)" }].compactMap { $0 }
         return Verdicts.Line(
             promise: promise, measured: ns.map { Double($0) / 1e6 },
-            remark: remark.joined(separator: "; "), isWhole: fault == nil)
+            remark: remark.joined(separator: "; "), isWhole: fault == nil,
+            latencies: names.compactMap(report.latency))
     }
 }
