@@ -29,4 +29,4 @@ int nt_file_birth(const char *path, unsigned long long *inode, long long *birth_
 #include "crash.h"
 #include "fetch.h"
 #include "parts.h"
-#include "spawn.h"
+#include "child.h"
