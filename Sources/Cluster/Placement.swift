@@ -72,6 +72,11 @@ public struct Placement: Equatable, Sendable {
         groups { $0.roles[origin] == .holds }
     }
 
+    /// Whether no other of `members` has all records of one of this member's groups.
+    public func isLastHolder(_ origin: Origin, among members: [Origin]) -> Bool {
+        groups.contains { $0.sources.filter(members.contains) == [origin] }
+    }
+
     func groups(where isMember: (Group) -> Bool) -> GroupSet {
         var set: GroupSet = []
         for group in groups.indices where isMember(groups[group]) { set.insert(group: group) }

@@ -120,6 +120,13 @@ extension ClusterThread {
         if let former, members.isAlive(former.origin, at: nowMs) {
             return answer(request, .wait("a living member has the address \(former.address)"))
         }
+        if let former, replica?.map?.isLastHolder(former.origin, among: membership.origins) == true
+        {
+            let why =
+                "the member at \(former.address) has the last copy of some records: start it with its "
+                + "own --dir, or send CLUSTER FORGET \(former.nodeID) FORCE to give them up"
+            return answer(request, .refused(why))
+        }
         let alive = membership.members.filter { members.isAlive($0.origin, at: nowMs) }
         if supervisor != nil, !alive.allSatisfy({ request.met.contains($0.engineAddress) }) {
             return answer(request, .meet(clusterID: journal.next.clusterID, alive))

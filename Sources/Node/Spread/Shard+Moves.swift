@@ -84,12 +84,9 @@ extension Shard {
         out.ok()
     }
 
-    /// Whether no other member has all records of one of this member's groups.
     mutating func isLastHolder(_ origin: Origin) -> Bool {
-        let members = Set(clusterNodes.map(\.origin))
-        return store.share?.map.groups.contains { group in
-            Array(group.roles.filter { $1 != .gains && members.contains($0) }.keys) == [origin]
-        } ?? false
+        let members = clusterNodes.map(\.origin)
+        return store.share?.map.isLastHolder(origin, among: members) ?? false
     }
 }
 
