@@ -13,7 +13,8 @@
 // token for writing comes in the environment, as TOKEN; with `getauth` it is sent with a GET too.
 // `getruled` is `getauth` while the table has the rule `owner`.
 // `getown` reads one key of `/v1/kv` with such a value.
-// `respget` and `respset` do the same as a Redis client does.
+// `respget` and `respset` do the same as a Redis client does. `hset` overwrites one of 100 fields of
+// one hash. `evalsha` runs a script that reads a record with `redis.call`.
 
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -33,6 +34,7 @@ enum {
     request_bytes_max = 4096,
     records = 100000,
     value_bytes = 348,
+    fields = 100,
     load_depth = 50,
     reply_bytes_max = 1 << 20,
     // A server that has not finished by then, even under callgrind, hangs.
@@ -50,6 +52,8 @@ struct request {
     char text[request_bytes_max];
     size_t bytes;
     size_t key_place;
+    /// How many different keys it asks for, if not all records.
+    unsigned keys;
 };
 static struct request asked;
 static unsigned long long dice = 42;
@@ -96,7 +100,7 @@ static void learn_resp_reply(int fd) {
     do receive_all(fd, expected + line++, 1);
     while (line < 32 && (line < 2 || memcmp(expected + line - 2, "\r\n", 2) != 0));
     expected[line] = 0;
-    if (expected[0] != '$' && expected[0] != '+') fail("not a value: %.31s", expected);
+    if (!strchr("$+:", expected[0])) fail("not a value: %.31s", expected);
     long value = expected[0] == '$' ? strtol(expected + 1, NULL, 10) + 2 : 0;
     if (value < 0 || value > request_bytes_max) fail("no value: %.31s", expected);
     reply_bytes = line + (size_t)value;
@@ -141,7 +145,8 @@ static void write_request(char *to, const struct request *request, unsigned key)
 static void fill_batch(void) {
     for (long i = 0; i < depth; i++) {
         dice = dice * 6364136223846793005u + 1442695040888963407u;
-        write_request(batch + (size_t)i * asked.bytes, &asked, (unsigned)((dice >> 33) % records));
+        unsigned key = (unsigned)((dice >> 33) % (asked.keys ? asked.keys : records));
+        write_request(batch + (size_t)i * asked.bytes, &asked, key);
     }
 }
 
@@ -189,6 +194,37 @@ static struct request command_on_a_key(int with_value) {
             key_digits + 1, key_sample, value_bytes, value)
         : snprintf(request.text, sizeof request.text, "*2\r\n$3\r\nGET\r\n$%d\r\n%s\r\n",
             key_digits + 1, key_sample));
+    request.key_place = (size_t)(strstr(request.text, key_sample) - request.text) + 1;
+    return request;
+}
+
+/// Makes the hash, and returns the command that overwrites a field of it.
+static struct request command_on_a_field(int fd) {
+    struct request request = {.keys = fields};
+    request.bytes = (size_t)snprintf(request.text, sizeof request.text,
+        "*4\r\n$4\r\nHSET\r\n$4\r\nhash\r\n$%d\r\n%s\r\n$12\r\nAda Lovelace\r\n",
+        key_digits + 1, key_sample);
+    request.key_place = (size_t)(strstr(request.text, key_sample) - request.text) + 1;
+    for (unsigned field = 0; field < fields; field++) {
+        char text[request_bytes_max];
+        write_request(text, &request, field);
+        send_all(fd, text, request.bytes);
+        learn_resp_reply(fd);
+    }
+    return request;
+}
+
+/// Loads the script, and returns the command that runs it.
+static struct request call_of_a_script(int fd) {
+    static const char script[] = "return redis.call('GET', KEYS[1])";
+    struct request request = {0};
+    int bytes = snprintf(request.text, sizeof request.text,
+        "*3\r\n$6\r\nSCRIPT\r\n$4\r\nLOAD\r\n$%zu\r\n%s\r\n", sizeof script - 1, script);
+    send_all(fd, request.text, (size_t)bytes);
+    learn_resp_reply(fd);
+    request.bytes = (size_t)snprintf(request.text, sizeof request.text,
+        "*4\r\n$7\r\nEVALSHA\r\n%.*s$1\r\n1\r\n$%d\r\n%s\r\n", (int)reply_bytes, expected,
+        key_digits + 1, key_sample);
     request.key_place = (size_t)(strstr(request.text, key_sample) - request.text) + 1;
     return request;
 }
@@ -317,7 +353,7 @@ static void run_rounds(long rounds) {
             // The first and the last begin as replies begin; the lengths between then fit too.
             // (A Date header may change, so the bytes are not compared further.)
             const char *last = replies + reply_bytes * (size_t)(depth - 1);
-            size_t alike = speaks_resp ? 5 : 13;
+            size_t alike = speaks_resp ? 4 : 13;
             if (memcmp(replies, expected, alike) != 0 || memcmp(last, expected, alike) != 0) {
                 fail("a reply is not like the first: %.60s … %.60s", replies, last);
             }
@@ -336,7 +372,8 @@ int main(int count, char **arguments) {
         return 0;
     }
     if (count != 8) {
-        fputs("usage: client PORT PATH|get|getauth|getruled|getown|put|respget|respset CONNECTIONS DEPTH WARM_ROUNDS ROUNDS DUMP\n"
+        fputs("usage: client PORT PATH|get|getauth|getruled|getown|put|respget|respset|hset|evalsha\n"
+              "              CONNECTIONS DEPTH WARM_ROUNDS ROUNDS DUMP\n"
               "       client PORT token\n", stderr);
         return 64;
     }
@@ -352,15 +389,21 @@ int main(int count, char **arguments) {
     // Another sequence for each shape: a version of two digits would make a reply longer.
     dice += (unsigned long long)depth;
 
+    for (long i = 0; i < connections; i++) sockets[i] = open_connection(port);
+    expected = malloc(reply_bytes_max + 1);
+    if (!expected) fail("no memory");
+
     const char *what = arguments[2];
     int is_ruled = !strcmp(what, "getruled");
     if (!strcmp(what, "get")) asked = about_a_key("GET", port, 0, 0);
     else if (!strcmp(what, "getauth") || is_ruled) asked = about_a_key("GET", port, 1, 0);
     else if (!strcmp(what, "getown")) asked = about_an_own_key(port);
     else if (!strcmp(what, "put")) asked = about_a_key("PUT", port, 1, 1);
-    else if (!strncmp(what, "resp", 4)) {
+    else if (*what != '/') {
         speaks_resp = 1;
-        asked = command_on_a_key(!strcmp(what, "respset"));
+        if (!strcmp(what, "hset")) asked = command_on_a_field(sockets[0]);
+        else if (!strcmp(what, "evalsha")) asked = call_of_a_script(sockets[0]);
+        else asked = command_on_a_key(!strcmp(what, "respset"));
     }
     else {
         asked.bytes = (size_t)snprintf(asked.text, sizeof asked.text,
@@ -368,11 +411,9 @@ int main(int count, char **arguments) {
     }
     batch_bytes = asked.bytes * (size_t)depth;
     batch = malloc(batch_bytes);
-    expected = malloc(reply_bytes_max + 1);
-    if (!batch || !expected) fail("no memory");
+    if (!batch) fail("no memory");
     fill_batch();
-    for (long i = 0; i < connections; i++) sockets[i] = open_connection(port);
-    if (asked.key_place) load_records(sockets[0], port);
+    if (asked.key_place && !asked.keys) load_records(sockets[0], port);
     if (is_ruled) set_read_rule(port, "owner");
     send_all(sockets[0], batch, asked.bytes);
     learn_reply(sockets[0]);
