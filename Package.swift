@@ -86,7 +86,7 @@ let package = Package(
         // The server, from the lowest module up.
         module("Machine", ["CLiburing", "CMachine"], links: [":liburing.a"]),
         module("Invariant"),
-        module("Wire", ["Invariant"], alwaysOptimised),
+        module("Wire", ["Invariant", "CBytes"], alwaysOptimised),
         module("Keyspace", ["Invariant", "CBytes"], alwaysOptimised),
         module("Journal", ["Invariant", "Keyspace", "CBytes", "CZstd"], small, links: ["zstd"]),
         module("Identity", ["Invariant", "COpenSSL", "Wire"], small, links: ["crypto"]),

@@ -25,7 +25,7 @@ public enum EntityTag {
         writer.write(byte: 0x22)
         writer.write(decimal: version)
         writer.write(byte: 0x2D)
-        writer.writeHex(stamp.rawValue, digits: 16)
+        writer.writeHex16(stamp.rawValue)
         if coding != .identity {
             writer.write(byte: 0x2D)
             writer.write(coding.name)

@@ -33,13 +33,11 @@ public struct ReplyTemplate {
         return countWithLength
     }
 
-    /// Copies the head that `prepare` made.
+    /// Copies the head that `prepare` made. Mutating, so that the template is not copied first.
     @inlinable @unsafe @inline(__always)
-    public func copyPrepared(to place: UnsafeMutableRawPointer) {
-        unsafe text.span.withUnsafeBufferPointer { source in
-            unsafe place.copyMemory(
-                from: source.baseAddress.unsafelyUnwrapped, byteCount: countWithLength)
-        }
+    public mutating func copyPrepared(to place: UnsafeMutableRawPointer) {
+        let count = countWithLength
+        unsafe withUnsafePointer(to: &text) { unsafe place.copyMemory(from: $0, byteCount: count) }
     }
 
     @inline(never)

@@ -49,7 +49,7 @@ public import Wire
     }
 
     /// A field's value, or nil if the request does not have the field.
-    @inlinable
+    @inlinable @inline(__always)
     public func field(_ field: HTTPKnownField) -> UnsafeRawBufferPointer? {
         guard let range = unsafe head.pointee.range(field) else { return nil }
         return unsafe UnsafeRawBufferPointer(rebasing: bytes[Int(range.start)..<Int(range.end)])

@@ -5,11 +5,11 @@ internal import Wire
 public struct Scopes: OptionSet, Sendable, BitwiseCopyable {
     public let rawValue: UInt8
 
-    public init(rawValue: UInt8) { self.rawValue = rawValue }
+    @inlinable public init(rawValue: UInt8) { self.rawValue = rawValue }
 
-    public static let read = Scopes(rawValue: 1)
-    public static let write = Scopes(rawValue: 2)
-    public static let admin = Scopes(rawValue: 4)
+    @inlinable public static var read: Scopes { Scopes(rawValue: 1) }
+    @inlinable public static var write: Scopes { Scopes(rawValue: 2) }
+    @inlinable public static var admin: Scopes { Scopes(rawValue: 4) }
 
     /// The scope with this name, or nil. An unknown scope is a client error and is never ignored.
     public init?(name: RawSpan) {

@@ -10,7 +10,7 @@ public struct Identifier: Hashable, Sendable, BitwiseCopyable {
     public let high: UInt64
     public let low: UInt64
 
-    public init(high: UInt64, low: UInt64) {
+    @inlinable public init(high: UInt64, low: UInt64) {
         self.high = high
         self.low = low
     }
@@ -49,7 +49,7 @@ public struct Identifier: Hashable, Sendable, BitwiseCopyable {
 
     /// The built-in `admin` and `default` have fixed identifiers. They are never created, so nodes
     /// could not agree on random ones.
-    public static let admin = Identifier(high: 0, low: 1)
+    @inlinable public static var admin: Identifier { Identifier(high: 0, low: 1) }
     public static let `default` = Identifier(high: 0, low: 2)
 
     /// The id of a token or an API key that the admin got in local mode, without a secret. Such a

@@ -200,16 +200,17 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         let stored = unsafe base + Self.tokenOffset
         return unsafe credential.withUnsafeBytes { bytes in
             let given = bytes.baseAddress!
-            var difference = SIMD4<UInt64>(repeating: 0)
+            @inline(__always) func differing(at offset: Int) -> SIMD4<UInt64> {
+                unsafe given.loadUnaligned(fromByteOffset: offset, as: SIMD4<UInt64>.self)
+                    ^ stored.loadUnaligned(fromByteOffset: offset, as: SIMD4<UInt64>.self)
+            }
             // The last load overlaps the one before, so that no byte needs a loop of its own.
+            let last = length &- 32
+            var difference = differing(at: last)
             var offset = 0
-            while offset < length {
-                let from = min(offset, length - 32)
-                let left = unsafe given.loadUnaligned(fromByteOffset: from, as: SIMD4<UInt64>.self)
-                let right = unsafe stored.loadUnaligned(
-                    fromByteOffset: from, as: SIMD4<UInt64>.self)
-                difference |= left ^ right
-                offset += 32
+            while offset < last {
+                difference |= differing(at: offset)
+                offset &+= 32
             }
             return difference == SIMD4(repeating: 0)
         }

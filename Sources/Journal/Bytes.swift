@@ -9,8 +9,8 @@ extension UnsafeMutableRawPointer {
 
     @inline(__always)
     func put(_ bytes: UnsafeRawBufferPointer, at offset: Int) {
-        guard let start = bytes.baseAddress, bytes.count > 0 else { return }
-        unsafe (self + offset).copyMemory(from: start, byteCount: bytes.count)
+        guard let start = bytes.baseAddress else { return }
+        unsafe nt_move(self + offset, start, bytes.count)
     }
 }
 

@@ -192,8 +192,9 @@ extension JournalRecord {
     static let fixedBytes = 28
     static let versionMax: UInt64 = 1 << 48 - 1
     /// A record's maximum size beyond its key, its value and its content type.
-    public static let overheadBytesMax =
+    public static var overheadBytesMax: Int {
         fixedBytes + 16 + 8 + 8 + 8 + 16 + 2 + 8 + spliceBytes + Tables.nameBytesMax
+    }
 
     /// Whether the record changes the keyspace. Only such records take a journal position.
     @inline(__always) public var takesPosition: Bool {
@@ -227,7 +228,7 @@ extension JournalRecord {
     }
 
     /// Writes the record; `bytes` is its `encodedBytes`.
-    @inline(__always)
+    @inline(always)
     func encode(_ bytes: Int, at base: UnsafeMutableRawPointer) {
         var parts: UInt16 = 0
         var offset = JournalRecord.fixedBytes

@@ -172,7 +172,7 @@ public struct JournalWriter: ~Copyable {
     }
 
     /// The most segments that may be unsynced at once. At this limit, the open segment grows
-    /// instead.
+    /// instead. A power of two.
     static let unsyncedMax = 64
     /// A frame is closed at this size.
     static let frameBytesTarget = 256 << 10
@@ -282,8 +282,13 @@ public struct JournalWriter: ~Copyable {
     public mutating func room(for bytes: Int) -> Room {
         if state.rawValue >= State.writesShort.rawValue { return .refused }
         let need = aligned(bytes) + 2 * Frame.headBytes
-        let open = unsafe current.pointee
-        if aligned(open.used) + need <= open.allocated { return .ready }
+        let open = unsafe current
+        if unsafe aligned(open.pointee.used) + need <= open.pointee.allocated { return .ready }
+        return roomBeyondOpenSegment(for: need)
+    }
+
+    @inline(never)
+    private mutating func roomBeyondOpenSegment(for need: Int) -> Room {
         if let spare, Segment.headerBytes + need <= spare.allocated,
             ringCount < JournalWriter.unsyncedMax
         {
@@ -291,7 +296,7 @@ public struct JournalWriter: ~Copyable {
         }
         if state == .short { return .refused }
         guard need < Frame.bytesMax else { return .refused }
-        return .afterGrowing(growth(open, need))
+        return unsafe .afterGrowing(growth(current.pointee, need))
     }
 
     /// Set when appends exceeded the allocated room, as after a write that evicted many records.
@@ -516,11 +521,12 @@ public struct JournalWriter: ~Copyable {
     }
 
     private var current: UnsafeMutablePointer<Open> {
-        mutating get { unsafe ring + (ringFirst + ringCount - 1) % JournalWriter.unsyncedMax }
+        @inline(__always) mutating get { unsafe place(ringCount &- 1) }
     }
 
+    @inline(__always)
     private mutating func place(_ number: Int) -> UnsafeMutablePointer<Open> {
-        unsafe ring + (ringFirst + number) % JournalWriter.unsyncedMax
+        unsafe ring + ((ringFirst &+ number) & (JournalWriter.unsyncedMax - 1))
     }
 
     // MARK: Writing

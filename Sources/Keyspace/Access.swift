@@ -53,7 +53,7 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
     }
 
     /// A client that has presented no credential.
-    public static let nobody = Asker(.anonymous)
+    @inlinable public static var nobody: Asker { Asker(.anonymous) }
     public static let admin = Asker(.system)
     /// The node, when it writes an internal record that a user has caused.
     public static let forUser = Asker(.system, .sparesReserve)

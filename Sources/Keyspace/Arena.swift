@@ -121,6 +121,7 @@ struct Arena: ~Copyable {
     // MARK: Allocating and freeing
 
     /// Whether a block fits into the open segment.
+    @inline(__always)
     mutating func fits(_ bytes: Int) -> Bool { bytes <= largeFrom && room(writing) >= bytes }
 
     /// Whether a block can be written without exceeding `limit` resident bytes.
@@ -218,7 +219,7 @@ struct Arena: ~Copyable {
 
     @inline(__always)
     func isLarge(_ ref: Ref) -> Bool {
-        unsafe segments[(Int(ref) << 3) >> shift].state == .large
+        unsafe segments[(Int(ref) << 3) &>> shift].state == .large
     }
 
     // MARK: Emptying

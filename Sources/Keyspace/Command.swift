@@ -6,9 +6,9 @@ public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
     @inlinable public init(rawValue: UInt32) { self.rawValue = rawValue }
 
     /// No user. This is the owner of ownerless records.
-    public static let anonymous = Principal(rawValue: 0)
+    @inlinable public static var anonymous: Principal { Principal(rawValue: 0) }
     /// The node itself and its admin. May overwrite any record; the record keeps its owner.
-    public static let system = Principal(rawValue: 1)
+    @inlinable public static var system: Principal { Principal(rawValue: 1) }
     /// Owns what the admin creates over RESP. It has the highest number that a record can store.
     @inlinable public static var hiddenAdmin: Principal { Principal(rawValue: 0xFF_FFFF) }
     /// Names are numbered from here.

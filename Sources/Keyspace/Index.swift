@@ -60,11 +60,11 @@ struct Index: ~Copyable {
     @inline(__always)
     func find(_ hash: UInt64, _ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Ref {
         let page = unsafe page(of: hash)
-        let pattern = Index.pattern(hash)
+        let tag = Index.tag(hash)
         var bucket = Index.home(hash)
         for _ in 0..<Index.bucketsPerPage {
             let line = unsafe page + bucket << 6
-            var hits = unsafe Index.hits(line, pattern)
+            var hits = unsafe Index.hits(line, tag)
             while hits != 0 {
                 let ref = unsafe Index.ref(line, Index.slot(hits))
                 if unsafe records[ref].isNamed(table, key) { return ref }
@@ -89,7 +89,7 @@ struct Index: ~Copyable {
     @inline(__always)
     func fetchRecord(_ hash: UInt64) -> Ref {
         let line = unsafe page(of: hash) + Index.home(hash) << 6
-        let hits = unsafe Index.hits(line, Index.pattern(hash))
+        let hits = unsafe Index.hits(line, Index.tag(hash))
         guard hits != 0 else { return 0 }
         let ref = unsafe Index.ref(line, Index.slot(hits))
         // Prefetch enough cache lines for most records, as many as the processor can have in
@@ -109,11 +109,11 @@ struct Index: ~Copyable {
     /// since the record itself may move.
     func find(hash: UInt64, where accept: (Record) -> Bool) -> Ref {
         let page = unsafe page(of: hash)
-        let pattern = Index.pattern(hash)
+        let tag = Index.tag(hash)
         var bucket = Index.home(hash)
         for _ in 0..<Index.bucketsPerPage {
             let line = unsafe page + bucket << 6
-            var hits = unsafe Index.hits(line, pattern)
+            var hits = unsafe Index.hits(line, tag)
             while hits != 0 {
                 let ref = unsafe Index.ref(line, Index.slot(hits))
                 let record = records[ref]
@@ -169,7 +169,7 @@ struct Index: ~Copyable {
         var bucket = Index.home(hash)
         while true {
             let line = unsafe page + bucket << 6
-            var hits = unsafe Index.hits(line, Index.pattern(hash))
+            var hits = unsafe Index.hits(line, Index.tag(hash))
             while hits != 0 {
                 let slot = Index.slot(hits)
                 if unsafe Index.ref(line, slot) == ref {
@@ -340,7 +340,9 @@ struct Index: ~Copyable {
 
     @inline(__always)
     private func page(of hash: UInt64) -> UnsafeMutableRawPointer {
-        unsafe pagesBase + Int(directory[Int(hash >> UInt64(64 - depth))]) << 12
+        // The depth is at least 1, so the shift is less than 64.
+        let entry = Int(truncatingIfNeeded: hash &>> UInt64(truncatingIfNeeded: 64 &- depth))
+        return unsafe pagesBase + Int(directory[entry]) << 12
     }
 
     @inline(__always)
@@ -352,33 +354,15 @@ struct Index: ~Copyable {
         return low == 0 ? 1 : low
     }
 
+    /// One bit for each of a bucket's twelve slots that has this tag.
     @inline(__always)
-    private static func pattern(_ hash: UInt64) -> UInt64 {
-        UInt64(tag(hash)) &* 0x0101_0101_0101_0101
-    }
-
-    /// One bit for each of the twelve tags that equals the pattern's: slot 0-7 at bit 8 × slot,
-    /// slot 8-11 at bit 8 × (slot - 8) + 1. Bytes are compared eight at a time, exactly.
-    @inline(__always)
-    private static func hits(_ line: UnsafeMutableRawPointer, _ pattern: UInt64) -> UInt64 {
-        let low = zeroBytes(unsafe line.load(as: UInt64.self) ^ pattern)
-        let high = zeroBytes(
-            UInt64(unsafe line.load(fromByteOffset: 8, as: UInt32.self))
-                ^ pattern & 0xFFFF_FFFF | 0x0101_0101_0000_0000)
-        return low >> 7 | high >> 6
+    private static func hits(_ line: UnsafeMutableRawPointer, _ tag: UInt8) -> UInt32 {
+        let tags = unsafe line.load(as: SIMD16<UInt8>.self)
+        return UInt32(nt_top_bits(nt_lanes_equal(tags, tag))) & (1 << slotsPerBucket - 1)
     }
 
     @inline(__always)
-    private static func zeroBytes(_ word: UInt64) -> UInt64 {
-        let low7: UInt64 = 0x7F7F_7F7F_7F7F_7F7F
-        return ~((word & low7) &+ low7 | word | low7)
-    }
-
-    @inline(__always)
-    private static func slot(_ hits: UInt64) -> Int {
-        let bit = hits.trailingZeroBitCount
-        return bit >> 3 + (bit & 1) << 3
-    }
+    private static func slot(_ hits: UInt32) -> Int { hits.trailingZeroBitCount }
 
     @inline(__always)
     private static func ref(_ line: UnsafeMutableRawPointer, _ slot: Int) -> Ref {
@@ -457,7 +441,7 @@ struct Index: ~Copyable {
         var bucket = Index.home(hash)
         while true {
             let line = unsafe page + bucket << 6
-            var hits = unsafe Index.hits(line, Index.pattern(hash))
+            var hits = unsafe Index.hits(line, Index.tag(hash))
             while hits != 0 {
                 let slot = Index.slot(hits)
                 if unsafe Index.ref(line, slot) == ref { return unsafe line + (16 + slot << 2) }

@@ -413,8 +413,13 @@ public struct Keyspace: ~Copyable {
     }
 
     /// Ensures that `tables` has an entry for this table.
+    @inline(__always)
     mutating func open(_ table: TableNumber) {
-        guard Int(table) >= tablesCapacity else { return }
+        if Int(table) >= tablesCapacity { growTables(toHold: table) }
+    }
+
+    @inline(never)
+    private mutating func growTables(toHold table: TableNumber) {
         invariant(Int(table) < Tables.tablesMax, "a table number nobody gave out")
         var capacity = tablesCapacity
         while capacity <= Int(table) { capacity *= 2 }

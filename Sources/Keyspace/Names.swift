@@ -1,4 +1,4 @@
-import Glibc
+import CBytes
 
 /// Interns the names of owners, content types and tables as small numbers.
 ///
@@ -7,21 +7,21 @@ import Glibc
 /// name. Looking a name up allocates nothing.
 @safe
 public struct Names: ~Copyable {
-    private struct Entry {
-        var offset: UInt32
-        var count: UInt32
+    @usableFromInline struct Entry {
+        @usableFromInline var offset: UInt32
+        @usableFromInline var count: UInt32
     }
 
     /// The maximum number of names. At this limit, `number(adding:)` returns nil for a new name.
     public let namesMax: Int
     public let firstNumber: UInt32
     private let hashing: KeyHash
-    private var entries: UnsafeMutablePointer<Entry>
+    @usableFromInline var entries: UnsafeMutablePointer<Entry>
     private var entriesCapacity = 16
     public private(set) var count = 0
     /// An open-addressing table of entry numbers plus one, with twice as many slots as entries.
     private var places: UnsafeMutablePointer<UInt32>
-    private var bytes: UnsafeMutableRawPointer
+    @usableFromInline var bytes: UnsafeMutableRawPointer
     private var bytesCount = 0
     private var bytesCapacity = 256
 
@@ -64,6 +64,7 @@ public struct Names: ~Copyable {
     }
 
     /// The name for a number. Valid until the next name is added.
+    @inlinable @inline(__always)
     public func name(_ number: UInt32) -> UnsafeRawBufferPointer? {
         guard number >= firstNumber, Int(number - firstNumber) < count else { return nil }
         return unsafe entry(Int(number - firstNumber))
@@ -103,11 +104,13 @@ public struct Names: ~Copyable {
         unsafe places[empty] = 0
     }
 
+    @inline(__always)
     private func homePlace(of name: UnsafeRawBufferPointer) -> Int {
         Int(truncatingIfNeeded: unsafe hashing.hash(0, name) >> 20) & (entriesCapacity * 2 - 1)
     }
 
-    private func entry(_ number: Int) -> UnsafeRawBufferPointer {
+    @inlinable @inline(__always)
+    func entry(_ number: Int) -> UnsafeRawBufferPointer {
         let entry = unsafe entries[number]
         return unsafe UnsafeRawBufferPointer(
             start: bytes + Int(entry.offset), count: Int(entry.count))
@@ -124,7 +127,7 @@ public struct Names: ~Copyable {
                 guard let one = known.baseAddress, let other = name.baseAddress,
                     name.count > 0
                 else { return place }
-                if unsafe memcmp(one, other, name.count) == 0 { return place }
+                if unsafe nt_same(one, other, name.count) { return place }
             }
             place = (place + 1) & mask
         }

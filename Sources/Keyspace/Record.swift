@@ -1,3 +1,4 @@
+import CBytes
 import Glibc
 
 /// The type of a value. The first three are stored in two bits of the record. The others are
@@ -110,11 +111,12 @@ public struct Record: Equatable {
     }
 
     /// The collection's kind: hash, set or sorted set.
-    @usableFromInline var membersKind: UInt8 { read(keyOffset + keyCount, UInt8.self) & 15 }
+    @inlinable var membersKind: UInt8 { read(keyOffset + keyCount, UInt8.self) & 15 }
 
     /// The interned content type of bytes; 0 for the other kinds.
     @inlinable public var contentType: UInt16 {
-        kind == .bytes ? read(Record.fixedBytes, UInt16.self) : 0
+        read(6, UInt8.self) & 3 == ValueKind.bytes.rawValue
+            ? read(Record.fixedBytes, UInt16.self) : 0
     }
 
     /// When the record stops being visible, in milliseconds since 1970; 0 is never. A long value
@@ -242,6 +244,7 @@ extension Record {
     /// Writes a whole record here. The key and the value may lie in this very block: a record that
     /// shrinks, or only changes its expiry, is rewritten over itself. To write the value later,
     /// pass its length as `valueBytes`.
+    @inline(always)
     func write(
         _ head: Head, recency: UInt8, key: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer,
         valueBytes: Int? = nil
@@ -256,19 +259,19 @@ extension Record {
         let expiryAt = Record.fixedBytes + (head.kind == .bytes ? 2 : 0)
         let createdAt = expiryAt + (hasExpiry ? 16 : 0)
         let keyAt = createdAt + (hasCreated ? 8 : 0)
-        let valueAt = keyAt + key.count
+        let valueAt = keyAt &+ key.count
 
         // Order the moves of key and value so that neither overwrites the other.
         if let start = key.baseAddress, let from = value.baseAddress {
             if unsafe UnsafeRawPointer(base) + keyAt > start {
                 unsafe memmove(base + valueAt, from, value.count)
-                unsafe memmove(base + keyAt, start, key.count)
+                unsafe nt_move(base + keyAt, start, key.count)
             } else {
-                unsafe memmove(base + keyAt, start, key.count)
+                unsafe nt_move(base + keyAt, start, key.count)
                 unsafe memmove(base + valueAt, from, value.count)
             }
         } else if let start = key.baseAddress {
-            unsafe memmove(base + keyAt, start, key.count)
+            unsafe nt_move(base + keyAt, start, key.count)
         }
         write(0, UInt32(truncatingIfNeeded: value.count))
         write(4, flags)
@@ -367,7 +370,7 @@ extension Record {
     func isNamed(_ table: TableNumber, _ other: UnsafeRawBufferPointer) -> Bool {
         guard self.table == table, keyCount == other.count, let start = other.baseAddress
         else { return false }
-        return unsafe memcmp(base + keyOffset, start, other.count) == 0
+        return unsafe nt_same(base + keyOffset, start, other.count)
     }
 }
 

@@ -26,9 +26,17 @@ public enum Slot {
 
     /// The part of a key that decides its slot: the text between the first `{` and the next `}`,
     /// when that is not empty; else all of it.
+    @inline(__always)
     static func hashTag(_ key: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
         guard let base = key.baseAddress,
-            unsafe nt_has_brace(base.assumingMemoryBound(to: UInt8.self), key.count),
+            unsafe nt_has_brace(base.assumingMemoryBound(to: UInt8.self), key.count)
+        else { return unsafe key }
+        return unsafe textInBraces(key)
+    }
+
+    @inline(never)
+    private static func textInBraces(_ key: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
+        guard let base = key.baseAddress,
             let found = unsafe memchr(base, Int32(UInt8(ascii: "{")), key.count)
         else { return unsafe key }
         let open = unsafe UnsafeRawPointer(found) - base
@@ -73,5 +81,5 @@ public struct Space: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
 
     @inlinable public init(rawValue: UInt64) { self.rawValue = rawValue }
 
-    public static let shared = Space(rawValue: 0)
+    @inlinable public static var shared: Space { Space(rawValue: 0) }
 }

@@ -72,7 +72,7 @@ public struct Tables: ~Copyable {
     public var changesSeen = 0
     /// The rules of tables that have none of their own.
     public var inherited: TableRules
-    private var names: Names
+    @usableFromInline var names: Names
     private var infos: UnsafeMutablePointer<TableInfo>
     private var capacity = 16
 
@@ -148,6 +148,7 @@ public struct Tables: ~Copyable {
     }
 
     /// A table's name; valid until the next table is added.
+    @inlinable @inline(__always)
     public func name(_ number: TableNumber) -> UnsafeRawBufferPointer? {
         guard let spelled = unsafe names.name(number), spelled.count > 8 else { return nil }
         return unsafe UnsafeRawBufferPointer(rebasing: spelled[8...])

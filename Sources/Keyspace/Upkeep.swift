@@ -144,8 +144,8 @@ extension Keyspace {
 
     /// Cleans until a block of `bytes` fits within the limit, or until cleaning frees nothing more.
     /// Regular cleaning bounds the garbage, so mostly values of many segments need this.
+    @inline(never)
     mutating func cleanForRoom(_ bytes: Int) {
-        if arena.fits(bytes) { return }
         var left = Keyspace.forcedCleaningMax
         while left > 0, !arena.hasRoom(bytes, limit: writeLimit),
             arena.garbage > settings.segmentBytes

@@ -112,21 +112,31 @@ extension Keyspace {
 
     /// Starts every modifying call: drops the previous call's changes, runs the cleaning that is
     /// due, and tries to make room for a block of `bytes` by cleaning.
+    @inline(always)
     mutating func begin(expecting bytes: Int) {
         forgetChanges()
         arena.retireLarge()
-        if cleaningDebt > 0, arena.wantsCleaning {
-            clean(min(cleaningDebt, Keyspace.cleaningPerCallMax))
-        }
+        if cleaningDebt > 0 { cleanForDebt() }
         cleaningDebt = 0
-        if settings.memoryBytesMax > 0, bytes > 0 { cleanForRoom(bytes) }
+        if settings.memoryBytesMax > 0, bytes > 0, !arena.fits(bytes) { cleanForRoom(bytes) }
+    }
+
+    @inline(never)
+    private mutating func cleanForDebt() {
+        if arena.wantsCleaning { clean(min(cleaningDebt, Keyspace.cleaningPerCallMax)) }
     }
 
     /// The key's record or tombstone. A record that is no longer visible first becomes a tombstone.
+    @inline(always)
     mutating func liveOrTombstone(_ key: Key, at now: Int64) -> Ref {
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
         guard ref != 0, !records[ref].isTombstone, !isVisible(records[ref], at: now)
         else { return ref }
+        return tombstone(ofExpired: ref, key, at: now)
+    }
+
+    @inline(never)
+    private mutating func tombstone(ofExpired ref: Ref, _ key: Key, at now: Int64) -> Ref {
         takeOutExpired(ref, key.hash, at: now)
         return unsafe index.find(key.hash, key.table, key.bytes)
     }
@@ -146,6 +156,7 @@ extension Keyspace {
         note(.expired, tombstone, version: version, stamp: stamp, logged: false)
     }
 
+    @inline(always)
     func refusal(_ command: borrowing Command, _ live: Record?) -> Reply? {
         if command.reach == .nothing { return Reply(.notOwner, live) }
         // Check 'only if absent' before ownership, so that the loser of a race for a key gets
@@ -183,6 +194,7 @@ extension Keyspace {
     /// Stores a record that replaces the one at `ref`, or a new one if `ref` is 0. Writes in place
     /// if the record fits, otherwise in a new block. Returns 0 if there is no room. The source
     /// bytes may be those of `ref` itself.
+    @inline(always)
     mutating func store(
         _ head: Record.Head, _ hash: UInt64, _ key: UnsafeRawBufferPointer,
         _ value: UnsafeRawBufferPointer, over ref: Ref
@@ -200,8 +212,10 @@ extension Keyspace {
                 settings.quota?.replace(old, owner: head.owner, valueBytes: value.count)
                 if old.expiresAt != 0 { dropEnd(of: ref) }
                 unsafe old.write(head, recency: recency, key: key, value: value)
-                arena.shrink(ref, from: oldBytes, to: bytes)
-                cleaningDebt += (oldBytes - bytes) * 2
+                if bytes < oldBytes {
+                    arena.shrink(ref, from: oldBytes, to: bytes)
+                    cleaningDebt += (oldBytes - bytes) * 2
+                }
                 if wasTombstone {
                     enlist(ref, in: table)
                     unsafe tables[table].count += 1
@@ -211,7 +225,14 @@ extension Keyspace {
                 return ref
             }
         }
+        return unsafe storeInNewBlock(of: bytes, head, hash, key, value, over: ref)
+    }
 
+    @inline(never)
+    private mutating func storeInNewBlock(
+        of bytes: Int, _ head: Record.Head, _ hash: UInt64, _ key: UnsafeRawBufferPointer,
+        _ value: UnsafeRawBufferPointer, over ref: Ref
+    ) -> Ref {
         var ref = ref
         let new = take(bytes, in: head.table, over: &ref)
         guard new != 0 else { return 0 }

@@ -104,7 +104,7 @@ extension Call {
     }
 
     /// SET without options.
-    @inlinable @inline(__always)
+    @inlinable @inline(always)
     public func setPlain() {
         if unsafe write(command(.put, words[1], value: Value(.bytes, words[2])), event: .set) {
             out.ok()

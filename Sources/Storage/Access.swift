@@ -13,14 +13,6 @@ public import Keyspace
     @usableFromInline let topics: UnsafeRawBufferPointer
 
     @inlinable @inline(__always)
-    init(_ reach: OwnerSet, _ asker: Asker) {
-        self.reach = reach
-        self.asker = asker
-        use = .read
-        unsafe table = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        unsafe topics = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-    }
-
     init(
         _ reach: OwnerSet, _ asker: Asker, _ use: Grants.Use, table: UnsafeRawBufferPointer,
         topics: UnsafeRawBufferPointer
@@ -62,9 +54,18 @@ public import Keyspace
             ? reach : .nothing
     }
 
+    @inlinable @inline(__always)
+    func isNamed(_ key: UnsafeRawBufferPointer) -> Bool {
+        unsafe Self.isNamed(key, reach, asker, use, table, topics)
+    }
+
+    /// Takes the fields one by one. A method would make every request build its `Access` in memory.
     @inline(never)
-    @usableFromInline func isNamed(_ key: UnsafeRawBufferPointer) -> Bool {
-        unsafe isNamed(key, isPrefix: false)
+    @usableFromInline static func isNamed(
+        _ key: UnsafeRawBufferPointer, _ reach: OwnerSet, _ asker: Asker, _ use: Grants.Use,
+        _ table: UnsafeRawBufferPointer, _ topics: UnsafeRawBufferPointer
+    ) -> Bool {
+        unsafe Access(reach, asker, use, table: table, topics: topics).isNamed(key, isPrefix: false)
     }
 
     private func isNamed(_ key: UnsafeRawBufferPointer, isPrefix: Bool) -> Bool {
@@ -99,16 +100,12 @@ extension Store {
 
     @inlinable @inline(__always)
     public mutating func reading(_ table: TableNumber, _ asker: Asker) -> Access {
-        let reach = rules(of: table).reading(asker)
-        return reach.contains(.onlyNamed)
-            ? narrowed(reach, table, asker, .read) : Access(reach, asker)
+        access(rules(of: table).reading(asker), table, asker, .read)
     }
 
     @inlinable @inline(__always)
     public mutating func writing(_ table: TableNumber, _ asker: Asker) -> Access {
-        let reach = rules(of: table).writing(asker)
-        return reach.contains(.onlyNamed)
-            ? narrowed(reach, table, asker, .write) : Access(reach, asker)
+        access(rules(of: table).writing(asker), table, asker, .write)
     }
 
     @inlinable @inline(__always)
@@ -116,19 +113,28 @@ extension Store {
         reading(record.table, asker).covers(record)
     }
 
-    @inline(never)
-    @usableFromInline mutating func narrowed(
+    @inlinable @inline(__always)
+    mutating func access(
         _ reach: OwnerSet, _ table: TableNumber, _ asker: Asker, _ use: Grants.Use
     ) -> Access {
+        let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        let (name, topics) =
+            unsafe reach.contains(.onlyNamed) ? nameAndTopics(reach, table, asker) : (none, none)
+        return unsafe Access(reach, asker, use, table: name, topics: topics)
+    }
+
+    /// What an access that depends on the key needs besides: see `Access.table`.
+    @inline(never)
+    @usableFromInline mutating func nameAndTopics(
+        _ reach: OwnerSet, _ table: TableNumber, _ asker: Asker
+    ) -> (UnsafeRawBufferPointer, UnsafeRawBufferPointer) {
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let isOwnSpace = tables[table].space != .shared
         var name = unsafe isOwnSpace ? nameless : tables.name(table) ?? nameless
         if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
             unsafe name = owners.name(of: asker.principal.rawValue)
         }
-        return unsafe Access(
-            reach, asker, use, table: name,
-            topics: asker.grants == 0 ? nameless : grants.topics(asker.grants))
+        return unsafe (name, asker.grants == 0 ? nameless : grants.topics(asker.grants))
     }
 }
 

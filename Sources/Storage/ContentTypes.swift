@@ -72,6 +72,7 @@ import Machine
     public func text(_ number: UInt16) -> UnsafeRawBufferPointer { unsafe texts[Int(number)] }
 
     /// The content type as logs and snapshots store it; empty if the type is unknown.
+    @inline(__always)
     public func stored(_ record: Record) -> UnsafeRawBufferPointer {
         let number = record.contentType
         return unsafe number == Self.unknown

@@ -5,7 +5,7 @@ import Testing
 private let arrows: [String: Set<String>] = [
     "Machine": ["CLiburing", "CMachine", "Glibc", "Synchronization"],
     "Invariant": ["Glibc"],
-    "Wire": ["Invariant", "Glibc"],
+    "Wire": ["Invariant", "CBytes", "Glibc"],
     "Keyspace": ["Invariant", "CBytes", "Glibc"],
     "Journal": ["Invariant", "Keyspace", "CBytes", "CZstd", "Glibc"],
     "Identity": ["Invariant", "Wire", "COpenSSL", "Glibc"],

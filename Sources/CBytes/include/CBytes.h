@@ -1,4 +1,4 @@
-// What Keyspace and Journal need and Swift cannot express: processor instructions, and constant tables.
+// What Wire, Keyspace and Journal need and Swift cannot express: processor instructions, and constant tables.
 #pragma once
 
 #include <stdbool.h>
@@ -10,6 +10,59 @@
 /// it (docs/internals/decisions/0011 says why not into the first). Any address will do: one that can't be read
 /// is passed over.
 static inline void nt_prefetch(const void *address) { __builtin_prefetch(address, 0, 2); }
+
+// Sixteen bytes at once. Swift 6.3 compiles a comparison of vectors to a loop over their lanes.
+typedef uint8_t nt_lanes __attribute__((ext_vector_type(16)));
+typedef int8_t nt_signed_lanes __attribute__((ext_vector_type(16)));
+#define NT_INLINE static inline __attribute__((always_inline))
+
+/// Sets all bits of the lanes that equal `byte`, and clears the other lanes.
+NT_INLINE nt_lanes nt_lanes_equal(nt_lanes lanes, uint8_t byte) { return (nt_lanes)(lanes == byte); }
+
+/// Likewise for the lanes that are less than `bound` as signed numbers, as all from 0x80 on are.
+NT_INLINE nt_lanes nt_lanes_less(nt_lanes lanes, int8_t bound) {
+    return (nt_lanes)((nt_signed_lanes)lanes < bound);
+}
+
+/// The top bit of each lane. That of the first lane is the lowest.
+NT_INLINE uint16_t nt_top_bits(nt_lanes lanes) {
+    typedef bool bits __attribute__((ext_vector_type(16)));
+    return __builtin_bit_cast(uint16_t, __builtin_convertvector((nt_signed_lanes)lanes < 0, bits));
+}
+
+// Keys and names are short, and a call of libc costs more than their bytes. So the next two functions take
+// the first and the last bytes of a text, which may overlap. They touch no byte outside of it.
+
+/// Whether `count` bytes are equal. The time depends on the bytes, so this is not for secrets.
+NT_INLINE bool nt_same(const void *one, const void *other, size_t count) {
+    const char *left = one, *right = other;
+#define NT_SAME(at, size) (__builtin_memcmp(left + (at), right + (at), size) == 0)
+    if (count >= 16) {
+        for (size_t at = 0; at < count - 16; at += 16)
+            if (!NT_SAME(at, 16)) return false;
+        return NT_SAME(count - 16, 16);
+    }
+    if (count >= 8) return NT_SAME(0, 8) && NT_SAME(count - 8, 8);
+    if (count >= 4) return NT_SAME(0, 4) && NT_SAME(count - 4, 4);
+    return count == 0 || (NT_SAME(0, 1) && NT_SAME(count / 2, 1) && NT_SAME(count - 1, 1));
+#undef NT_SAME
+}
+
+/// As memmove.
+NT_INLINE void nt_move(void *target, const void *source, size_t count) {
+#define NT_MOVE(type)                                                            \
+    do {                                                                         \
+        type first, last;                                                        \
+        memcpy(&first, source, sizeof first);                                    \
+        memcpy(&last, (const char *)source + count - sizeof last, sizeof last);  \
+        memcpy(target, &first, sizeof first);                                    \
+        memcpy((char *)target + count - sizeof last, &last, sizeof last);        \
+    } while (0)
+    if (count >= 8 && count <= 16) NT_MOVE(uint64_t);
+    else if (count >= 4 && count < 8) NT_MOVE(uint32_t);
+    else memmove(target, source, count);
+#undef NT_MOVE
+}
 
 /// What each value of a byte adds to a CRC-16/XMODEM; and with another byte behind it.
 extern const uint16_t nt_crc16_steps[256];

@@ -1,3 +1,4 @@
+import Glibc
 import HTTPAPI
 import Keyspace
 import Machine
@@ -49,10 +50,10 @@ extension Shard {
         }
         let start = unsafe http.plainTable.anyKeyPlace(in: bytes, count: count)
         guard start > 0 else { return nil }
-        var end = start
-        let bound = min(count, start &+ Self.prefetchedKeyBytesMax)
-        while end < bound, unsafe bytes[end] != 0x20 { end &+= 1 }
-        let name = unsafe UnsafeRawBufferPointer(start: bytes + start, count: end &- start)
+        let (key, most) = unsafe (bytes + start, min(count &- start, Self.prefetchedKeyBytesMax))
+        guard let end = unsafe memchr(key, 0x20, most) else { return nil }
+        let name = unsafe UnsafeRawBufferPointer(
+            start: key, count: UnsafeRawPointer(end) - UnsafeRawPointer(key))
         return unsafe store.keyspace.hashing.hash(http.plainTable.number, name)
     }
 }

@@ -221,7 +221,7 @@ extension Shard {
     /// Writes the reply that `plainSize` has just measured. There must be room for `size.total`
     /// bytes.
     @unsafe @inline(__always)
-    func writePlainReply(
+    mutating func writePlainReply(
         _ record: Record, _ size: PlainSize, to answer: UnsafeMutableRawPointer
     ) {
         unsafe http.okHead.copyPrepared(to: answer)

@@ -1,3 +1,5 @@
+import CBytes
+
 /// Loads and searches over bytes that a peer sent.
 ///
 /// The scans check sixteen lanes at a time, because only delimiters and invalid bytes matter in a
@@ -42,13 +44,32 @@ extension RawSpan {
     }
 }
 
-/// Sixteen bytes at once, compared by arithmetic.
+/// Sixteen bytes at once. A lane is *marked* if its top bit is set.
 ///
-/// The answers are in the top bit of each lane. Swift 6.3 compiles `.<` and `.==` on lanes to a
-/// loop over them (60 times the instructions), while sums and bit operations are one instruction:
-/// so `x >= n` for seven bits is the top bit of `x + (128 - n)`, and the eighth bit is added by the
-/// caller. Nothing carries from one lane to the next, so every answer is exact.
+/// Swift 6.3 compiles `.<` and `.==` on lanes to a loop over them (60 times the instructions), so
+/// the comparisons come from C, or are sums: `x >= n` for seven bits is the top bit of
+/// `x + (128 - n)`, and the eighth bit is added by the caller.
 extension SIMD16<UInt8> {
+    /// Marks the lanes that equal `byte`.
+    @inline(__always)
+    func marking(_ byte: UInt8) -> SIMD16<UInt8> { nt_lanes_equal(self, byte) }
+
+    /// Marks the lanes that are less than `bound`, and those that are not ASCII.
+    @inline(__always)
+    func marking(outsideASCIIFrom bound: Int8) -> SIMD16<UInt8> { nt_lanes_less(self, bound) }
+
+    /// Marks the lanes that a JSON string must escape, and those that are not ASCII.
+    @inline(__always)
+    var stringStops: SIMD16<UInt8> {
+        marking(0x22) | marking(0x5C) | marking(outsideASCIIFrom: 0x20)
+    }
+
+    /// Marks a control, a space, DEL, `#`, `?` and the lanes that are not ASCII.
+    @inline(__always)
+    var targetStops: SIMD16<UInt8> {
+        marking(outsideASCIIFrom: 0x21) | marking(0x7F) | marking(0x23) | marking(0x3F)
+    }
+
     /// The lower seven bits are not less than `bound`.
     @inline(__always)
     func sevenBitsReach(_ bound: UInt8) -> SIMD16<UInt8> { (self & 0x7F) &+ (128 &- bound) }
@@ -57,16 +78,12 @@ extension SIMD16<UInt8> {
     @inline(__always)
     func sevenBitsDiffer(from byte: UInt8) -> SIMD16<UInt8> { (self ^ byte).sevenBitsReach(1) }
 
-    /// The first lane whose top bit is set, or 16.
-    ///
-    /// Swift cannot use SSE2's movmskb. Counting trailing zeros in two words is nearly as fast.
     @inline(__always)
-    var firstMarked: Int {
-        let words = unsafe unsafeBitCast(self & 0x80, to: SIMD2<UInt64>.self)
-        if words[0] != 0 { return words[0].trailingZeroBitCount &>> 3 }
-        if words[1] != 0 { return 8 &+ words[1].trailingZeroBitCount &>> 3 }
-        return 16
-    }
+    var isUnmarked: Bool { nt_top_bits(self) == 0 }
+
+    /// The first marked lane, or 16.
+    @inline(__always)
+    var firstMarked: Int { nt_top_bits(self).trailingZeroBitCount }
 }
 
 /// A set of ASCII characters in 128 bits. A lookup costs a shift and reads no table.
@@ -150,12 +167,9 @@ enum ByteScan {
     static func targetStop(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
         var index = start
         while index &+ 16 <= end {
-            let lanes = bytes.lanes(index)
-            let spoilt = ~lanes.sevenBitsReach(0x21) | lanes.sevenBitsReach(0x7F)
-            let other = lanes.sevenBitsDiffer(from: 0x23) & lanes.sevenBitsDiffer(from: 0x3F)
-            let stop = (spoilt | ~other | lanes).firstMarked
-            index &+= stop
-            if stop < 16 { return index }
+            let stops = bytes.lanes(index).targetStops
+            if !stops.isUnmarked { return index &+ stops.firstMarked }
+            index &+= 16
         }
         while index < end {
             let byte = bytes.byte(index)
@@ -172,13 +186,9 @@ enum ByteScan {
         var index = start
         while index &+ 16 <= end {
             let lanes = bytes.lanes(index)
-            let spoilt = ~lanes.sevenBitsReach(0x21) | lanes.sevenBitsReach(0x7F)
-            let other =
-                lanes.sevenBitsDiffer(from: 0x23) & lanes.sevenBitsDiffer(from: 0x25)
-                & lanes.sevenBitsDiffer(from: 0x3F)
-            let stop = (spoilt | ~other | lanes).firstMarked
-            index &+= stop
-            if stop < 16 { return index }
+            let stops = lanes.targetStops | lanes.marking(0x25)
+            if !stops.isUnmarked { return index &+ stops.firstMarked }
+            index &+= 16
         }
         while index < end {
             let byte = bytes.byte(index)

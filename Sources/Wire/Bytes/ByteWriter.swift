@@ -182,7 +182,7 @@ public struct ByteWriter: BitwiseCopyable {
     }
 
     /// How many digits `write(decimal:)` writes.
-    @inlinable
+    @inlinable @inline(__always)
     public static func decimalDigits(of value: UInt64) -> Int {
         // Fast path for timestamps: milliseconds since 1970 have 13 digits from 2001 to 2286.
         if value &- 1_000_000_000_000 < 9_000_000_000_000 { return 13 }

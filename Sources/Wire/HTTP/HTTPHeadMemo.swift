@@ -1,3 +1,4 @@
+internal import CBytes
 internal import Glibc
 
 /// A cache of parsed header sections. Repeated bytes are compared instead of parsed again.
@@ -185,28 +186,10 @@ public struct HTTPHeadMemo: ~Copyable {
         let count = unsafe Int(counts[entry] & ~Self.plainMark)
         guard count > 8, place &+ count <= end else { return false }
         let known = unsafe section(entry)
-        if count > 128 {
-            return unsafe bytes.withUnsafeBytes { mine in
-                unsafe memcmp(mine.baseAddress.unsafelyUnwrapped + place, known, count) == 0
-            }
+        return unsafe bytes.withUnsafeBytes { mine in
+            let start = unsafe mine.baseAddress.unsafelyUnwrapped + place
+            return unsafe count > 128
+                ? memcmp(start, known, count) == 0 : nt_same(start, known, count)
         }
-        if count < 16 {
-            // Compare the first and the last eight bytes, which overlap.
-            let first = unsafe known.loadUnaligned(as: UInt64.self)
-            let last = unsafe known.loadUnaligned(fromByteOffset: count &- 8, as: UInt64.self)
-            return bytes.word64(place) == first && bytes.word64(place &+ count &- 8) == last
-        }
-        var difference = SIMD16<UInt8>(repeating: 0)
-        var at = 0
-        while at < count {
-            // The last vector overlaps the previous one.
-            let from = min(at, count &- 16)
-            let lanes = unsafe known.loadUnaligned(
-                fromByteOffset: from, as: SIMD16<UInt8>.self)
-            difference |= bytes.lanes(place &+ from) ^ lanes
-            at &+= 16
-        }
-        let words = unsafe unsafeBitCast(difference, to: SIMD2<UInt64>.self)
-        return words[0] | words[1] == 0
     }
 }

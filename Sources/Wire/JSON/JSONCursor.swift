@@ -1,9 +1,13 @@
+import CBytes
+
 /// A cursor in JSON text. It advances by one whole token or value at a time, and stops at the first
 /// byte that RFC 8259 does not allow.
 ///
 /// All JSON readers here use this cursor, so there is one grammar: a search for a member checks the
 /// skipped text just as the validator does. The cursor is marked safe because it never reads out of
 /// bounds, whatever the input. It does not recurse, so nesting costs no stack.
+///
+/// The methods that are not inlined take the cursor by value. So it stays in registers.
 @safe
 struct JSONCursor {
     let base: UnsafeRawPointer
@@ -25,6 +29,9 @@ struct JSONCursor {
         sawEscape = false
     }
 
+    /// The state of a copy of the cursor, after it has skipped something.
+    private typealias Rest = (at: Int, fault: JSONFault, sawEscape: Bool, isValid: Bool)
+
     /// The current byte, or nil at the end.
     @inline(__always)
     var byte: UInt8? { at < end ? self[at] : nil }
@@ -34,7 +41,7 @@ struct JSONCursor {
         unsafe base.load(fromByteOffset: offset, as: UInt8.self)
     }
 
-    @inline(never)
+    @inline(__always)
     mutating func fail(_ reason: JSONFault, at offset: Int) -> Bool {
         fault = offset >= end ? .unexpectedEnd : reason
         at = min(offset, end)
@@ -48,6 +55,15 @@ struct JSONCursor {
         if at < end && self[at] <= 0x20 { at = spaceEnd(from: at) }
     }
 
+    /// Skips white space and returns the byte after it, or nil at the end.
+    @inline(__always)
+    private mutating func byteAfterSpace() -> UInt8? {
+        guard at < end else { return nil }
+        if _fastPath(self[at] > 0x20) { return self[at] }
+        at = spaceEnd(from: at)
+        return byte
+    }
+
     /// Pretty-printed text has a line feed and then a run of blanks: one or two blocks.
     @inline(never)
     private func spaceEnd(from start: Int) -> Int {
@@ -55,10 +71,10 @@ struct JSONCursor {
         while i &+ 16 <= end {
             let block = unsafe (base + i).loadUnaligned(as: SIMD16<UInt8>.self)
             let blanks =
-                block.zeros(after: 0x20) | block.zeros(after: 0x0A) | block.zeros(after: 0x0D)
-                | block.zeros(after: 0x09)
-            let others = blanks ^ SIMD16(repeating: 0x80)
-            if !others.isUnmarked { return i &+ others.firstMark }
+                block.marking(0x20) | block.marking(0x0A) | block.marking(0x0D)
+                | block.marking(0x09)
+            let others = ~blanks
+            if !others.isUnmarked { return i &+ others.firstMarked }
             i = i &+ 16
         }
         while i < end, isBlank(self[i]) { i = i &+ 1 }
@@ -73,9 +89,8 @@ struct JSONCursor {
     /// Skips `wanted` and the white space before it.
     @inline(__always)
     mutating func skip(_ wanted: UInt8, else reason: JSONFault) -> Bool {
-        skipSpace()
-        guard at < end, self[at] == wanted else { return fail(reason, at: at) }
-        at += 1
+        guard byteAfterSpace() == wanted else { return fail(reason, at: at) }
+        at &+= 1
         return true
     }
 
@@ -84,15 +99,23 @@ struct JSONCursor {
     mutating func skipString() -> Bool {
         sawEscape = false
         let i = stringStop(from: at &+ 1)
-        if i < end && self[i] == 0x22 {
+        if _fastPath(i < end && self[i] == 0x22) {
             at = i &+ 1
             return true
         }
-        return skipString(from: i)
+        let rest = afterString(from: i)
+        (at, fault, sawEscape) = (rest.at, rest.fault, rest.sawEscape)
+        return rest.isValid
+    }
+
+    @inline(never)
+    private func afterString(from start: Int) -> Rest {
+        var cursor = self
+        let isValid = cursor.skipString(from: start)
+        return (cursor.at, cursor.fault, cursor.sawEscape, isValid)
     }
 
     /// Skips the rest of a string that is not plain ASCII text, from `start` on.
-    @inline(never)
     private mutating func skipString(from start: Int) -> Bool {
         var i = start
         while true {
@@ -127,10 +150,8 @@ struct JSONCursor {
     private func stringStop(from start: Int) -> Int {
         var i = start
         while i &+ 16 <= end {
-            // A byte with its high bit set is a stop anyway, so its `stringStops` is irrelevant.
-            let block = unsafe (base + i).loadUnaligned(as: SIMD16<UInt8>.self)
-            let stops = (block.stringStops | block) & SIMD16(repeating: 0x80)
-            if !stops.isUnmarked { return i &+ stops.firstMark }
+            let stops = unsafe (base + i).loadUnaligned(as: SIMD16<UInt8>.self).stringStops
+            if !stops.isUnmarked { return i &+ stops.firstMarked }
             i = i &+ 16
         }
         while i < end {
@@ -230,16 +251,22 @@ struct JSONCursor {
         return i
     }
 
-    @inline(never)
+    @inline(__always)
     private mutating func skipLiteral(_ literal: StaticString) -> Bool {
-        let text = unsafe literal.utf8Start
-        for i in 0..<literal.utf8CodeUnitCount {
-            guard at + i < end, unsafe self[at + i] == text[i] else {
-                return fail(.badLiteral, at: at + i)
-            }
+        let count = literal.utf8CodeUnitCount
+        guard count <= end &- at, unsafe nt_same(base + at, literal.utf8Start, count) else {
+            return fail(.badLiteral, at: firstDifference(from: literal))
         }
-        at += literal.utf8CodeUnitCount
+        at &+= count
         return true
+    }
+
+    /// Where the text departs from a literal that it does not begin with.
+    @inline(never)
+    private func firstDifference(from literal: StaticString) -> Int {
+        var i = at
+        while i < end, unsafe self[i] == literal.utf8Start[i - at] { i += 1 }
+        return i
     }
 
     // MARK: Values
@@ -248,22 +275,27 @@ struct JSONCursor {
     ///
     /// Each open container takes one bit (1 for an object), so 128 levels fit one integer and need
     /// no stack.
+    @inline(__always)
     mutating func skipValue(depthMax: Int) -> Bool {
-        var cursor = self
-        let passed = cursor.passValue(depthMax: depthMax)
-        self = cursor
-        return passed
+        let rest = afterValue(depthMax: depthMax)
+        (at, fault, sawEscape) = (rest.at, rest.fault, rest.sawEscape)
+        return rest.isValid
     }
 
-    @inline(__always)
+    @inline(never)
+    private func afterValue(depthMax: Int) -> Rest {
+        var cursor = self
+        let isValid = cursor.passValue(depthMax: depthMax)
+        return (cursor.at, cursor.fault, cursor.sawEscape, isValid)
+    }
+
+    @inline(always)
     private mutating func passValue(depthMax: Int) -> Bool {
         var kinds: UInt128 = 0
         var depth = 0
         var wantsName = false
         while true {
-            skipSpace()
-            guard at < end else { return fail(.unexpectedEnd, at: end) }
-            let byte = self[at]
+            guard let byte = byteAfterSpace() else { return fail(.unexpectedEnd, at: end) }
             if byte == 0x22 {
                 guard skipString() else { return false }
                 if wantsName {
@@ -275,10 +307,9 @@ struct JSONCursor {
                 return fail(.missingName, at: at)
             } else if byte == 0x7B || byte == 0x5B {
                 guard depth < depthMax else { return fail(.tooDeep, at: at) }
-                at += 1
-                skipSpace()
+                at &+= 1
                 // In ASCII, each closing bracket is its opening bracket plus two.
-                if at < end, self[at] == byte &+ 2 {
+                if byteAfterSpace() == byte &+ 2 {
                     at += 1
                 } else {
                     depth += 1
@@ -299,10 +330,8 @@ struct JSONCursor {
             }
             while true {
                 if depth == 0 { return true }
-                skipSpace()
-                guard at < end else { return fail(.unexpectedEnd, at: end) }
+                guard let next = byteAfterSpace() else { return fail(.unexpectedEnd, at: end) }
                 let isObject = kinds & 1 == 1
-                let next = self[at]
                 if next == 0x2C {
                     at += 1
                     wantsName = isObject

@@ -1,3 +1,5 @@
+import CBytes
+
 /// Returns the members of an object, or the elements of an array, as ranges of a request's body. It
 /// builds no tree, so values are stored and forwarded as they were sent.
 ///
@@ -54,11 +56,10 @@ public struct JSONMember: Equatable, Sendable {
         let wanted = unsafe UnsafeRawBufferPointer(
             start: text.utf8Start, count: text.utf8CodeUnitCount)
         if !nameHasEscapes {
-            guard name.count == wanted.count + 2 else { return false }
-            for i in 0..<wanted.count {
-                if unsafe bytes[name.lowerBound + 1 + i] != wanted[i] { return false }
+            guard name.count == wanted.count + 2, let start = bytes.baseAddress else {
+                return false
             }
-            return true
+            return unsafe nt_same(start + name.lowerBound + 1, text.utf8Start, wanted.count)
         }
         return unsafe JSONString.decodes(UnsafeRawBufferPointer(rebasing: bytes[name]), to: wanted)
     }
@@ -155,6 +156,7 @@ private enum Opening { case ready, over, failed }
 extension JSONCursor {
     /// Moves past the opening bracket or the next comma, to the start of the next element or
     /// member. After the last one, moves past the closing bracket to the end of the text.
+    @inline(always)
     fileprivate mutating func open(
         _ place: inout Place, _ bracket: UInt8, else reason: JSONFault
     ) -> Opening {

@@ -104,8 +104,8 @@ public enum JSONString {
         var at = start
         while at + 16 <= text.count {
             let block = unsafe text.loadUnaligned(fromByteOffset: at, as: SIMD16<UInt8>.self)
-            let stops = block.stringStops & ~block & SIMD16(repeating: 0x80)
-            if !stops.isUnmarked { return at + stops.firstMark }
+            let stops = block.stringStops & ~block
+            if !stops.isUnmarked { return at + stops.firstMarked }
             at += 16
         }
         while at < text.count {

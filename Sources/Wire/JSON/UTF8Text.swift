@@ -12,9 +12,8 @@ public enum UTF8Text {
         while at < end {
             while at &+ 16 <= end {
                 let block = unsafe (base + at).loadUnaligned(as: SIMD16<UInt8>.self)
-                let marks = block & SIMD16(repeating: 0x80)
-                if !marks.isUnmarked {
-                    at = at &+ marks.firstMark
+                if !block.isUnmarked {
+                    at = at &+ block.firstMarked
                     break
                 }
                 at = at &+ 16
@@ -57,41 +56,4 @@ public enum UTF8Text {
 
     @inline(__always)
     private static func isContinuation(_ byte: UInt8) -> Bool { byte & 0xC0 == 0x80 }
-}
-
-/// Searches sixteen bytes at once and marks each match in its high bit. The arithmetic compiles to
-/// a few vector instructions, even where a vector comparison does not.
-extension SIMD16<UInt8> {
-    /// Marks the bytes that equal `byte`, and no others.
-    @inline(__always)
-    func zeros(after byte: UInt8) -> SIMD16<UInt8> {
-        let rest = self ^ SIMD16(repeating: byte)
-        return (rest &- SIMD16(repeating: 1)) & ~rest & SIMD16(repeating: 0x80)
-    }
-
-    /// Marks the ASCII bytes that JSON must escape: quote, backslash and control characters. The
-    /// low bits, and the results for bytes from 0x80 on, are undefined.
-    @inline(__always)
-    var stringStops: SIMD16<UInt8> {
-        let one = SIMD16(repeating: 1)
-        let quote = (self ^ SIMD16(repeating: 0x22)) &- one
-        let backslash = (self ^ SIMD16(repeating: 0x5C)) &- one
-        let control = self &- SIMD16(repeating: 0x20)
-        return quote | backslash | control
-    }
-
-    @inline(__always)
-    var isUnmarked: Bool {
-        let halves = unsafe unsafeBitCast(self, to: SIMD2<UInt64>.self)
-        return halves[0] | halves[1] == 0
-    }
-
-    /// The index of the first marked byte. One must exist, and all other bits must be clear.
-    @inline(__always)
-    var firstMark: Int {
-        let halves = unsafe unsafeBitCast(self, to: SIMD2<UInt64>.self)
-        let low = UInt64(littleEndian: halves[0])
-        if low != 0 { return low.trailingZeroBitCount &>> 3 }
-        return 8 &+ UInt64(littleEndian: halves[1]).trailingZeroBitCount &>> 3
-    }
 }

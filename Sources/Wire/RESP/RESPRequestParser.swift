@@ -33,57 +33,74 @@ public struct RESPRequestParser: BitwiseCopyable {
     ) -> Step {
         if left < 0 {
             arguments.removeAll()
-            guard bytes.count > 0 else { return .needMore(bytes: 1) }
-            if unsafe bytes[0] != UInt8(ascii: "*") {
-                return unsafe line(bytes, limits, into: &arguments)
-            }
-            if let (count, next) = unsafe RESPLength.short(bytes, at: 1), count > 0,
+            guard unsafe bytes.first == UInt8(ascii: "*"),
+                let (count, next) = unsafe RESPLength.short(bytes, at: 1), count > 0,
                 count <= limits.argumentsMax
-            {
-                at = next
-                left = count
-                return unsafe readArguments(bytes, limits, into: &arguments)
-            }
-            switch unsafe RESPRequestParser.lineEnd(bytes, from: 1) {
-            case .missing(let isTooLong):
-                return isTooLong ? .violation(.longArrayLine) : .needMore(bytes: 1)
-            case .at(let end):
-                guard
-                    let count = unsafe RESPNumber.integer(
-                        UnsafeRawBufferPointer(rebasing: bytes[1..<end])),
-                    count <= 1024 * 1024
-                else { return .violation(.arrayLength) }
-                if count > limits.argumentsMax {
-                    return .violation(limits.isStrangers ? .strangersArray : .arrayLength)
-                }
-                at = end + 2
-                guard count > 0 else { return .command(bytes: at) }
-                left = Int(count)
-            }
+            else { return unsafe beginUnusual(bytes, limits, into: &arguments) }
+            (at, left) = (next, count)
+            unsafe readShortArguments(bytes, limits, into: &arguments)
+            if left == 0 { return .command(bytes: at) }
         }
         return unsafe readArguments(bytes, limits, into: &arguments)
     }
 
-    @inline(__always)
+    /// Begins a command that does not start with the header of a short array.
+    @inline(never)
+    private mutating func beginUnusual(
+        _ bytes: UnsafeRawBufferPointer, _ limits: RESPLimits, into arguments: inout RESPArguments
+    ) -> Step {
+        guard bytes.count > 0 else { return .needMore(bytes: 1) }
+        if unsafe bytes[0] != UInt8(ascii: "*") {
+            return unsafe line(bytes, limits, into: &arguments)
+        }
+        switch unsafe RESPRequestParser.lineEnd(bytes, from: 1) {
+        case .missing(let isTooLong):
+            return isTooLong ? .violation(.longArrayLine) : .needMore(bytes: 1)
+        case .at(let end):
+            guard
+                let count = unsafe RESPNumber.integer(
+                    UnsafeRawBufferPointer(rebasing: bytes[1..<end])),
+                count <= 1024 * 1024
+            else { return .violation(.arrayLength) }
+            if count > limits.argumentsMax {
+                return .violation(limits.isStrangers ? .strangersArray : .arrayLength)
+            }
+            at = end + 2
+            guard count > 0 else { return .command(bytes: at) }
+            left = Int(count)
+            return unsafe readArguments(bytes, limits, into: &arguments)
+        }
+    }
+
+    /// Reads arguments as long as they are short, complete and within the limits.
+    @inline(always)
+    private mutating func readShortArguments(
+        _ bytes: UnsafeRawBufferPointer, _ limits: RESPLimits, into arguments: inout RESPArguments
+    ) {
+        var (at, left) = (at, left)
+        while left > 0, at < bytes.count, unsafe bytes[at] == UInt8(ascii: "$"),
+            let (length, next) = unsafe RESPLength.short(bytes, at: at &+ 1),
+            length <= limits.bulkBytesMax, next &+ length <= limits.requestBytesMax,
+            next &+ length &+ 2 <= bytes.count
+        {
+            arguments.append(next, length)
+            at = next &+ length &+ 2
+            left &-= 1
+        }
+        (self.at, self.left) = (at, left)
+    }
+
+    @inline(never)
     private mutating func readArguments(
         _ bytes: UnsafeRawBufferPointer, _ limits: RESPLimits, into arguments: inout RESPArguments
     ) -> Step {
         while left > 0 {
             if bulk < 0 {
+                unsafe readShortArguments(bytes, limits, into: &arguments)
+                if left == 0 { break }
                 guard at < bytes.count else { return .needMore(bytes: 1) }
                 let first = unsafe bytes[at]
                 guard first == UInt8(ascii: "$") else { return .violation(.notABulk(first)) }
-                if let (length, next) = unsafe RESPLength.short(bytes, at: at + 1),
-                    length <= limits.bulkBytesMax, length + next <= limits.requestBytesMax
-                {
-                    let end = next + length + 2
-                    if end <= bytes.count {
-                        arguments.append(next, length)
-                        at = end
-                        left -= 1
-                        continue
-                    }
-                }
                 switch unsafe RESPRequestParser.lineEnd(bytes, from: at + 1) {
                 case .missing(let isTooLong):
                     return isTooLong ? .violation(.longBulkLine) : .needMore(bytes: 1)
@@ -221,10 +238,10 @@ public struct RESPArguments: ~Copyable {
 
     @inline(__always)
     public mutating func append(_ start: Int, _ length: Int) {
-        if count == capacity { grow() }
+        if _slowPath(count == capacity) { grow() }
         unsafe ranges[count] = ByteRange(
             start: UInt32(truncatingIfNeeded: start), count: UInt32(truncatingIfNeeded: length))
-        count += 1
+        count &+= 1
     }
 
     /// An argument, when the command's first byte is at `base`.
@@ -275,6 +292,7 @@ public struct RESPArguments: ~Copyable {
         return unsafe words.unsafelyUnwrapped
     }
 
+    @inline(never)
     private mutating func grow() {
         let larger = UnsafeMutablePointer<ByteRange>.allocate(capacity: capacity * 2)
         unsafe larger.update(from: ranges, count: count)

@@ -63,7 +63,7 @@ public struct UTF8Progress: Equatable, Sendable, BitwiseCopyable {
         while at &+ 16 <= end {
             let block = unsafe (base + at).loadUnaligned(as: SIMD16<UInt8>.self)
             let marks = block & SIMD16(repeating: 0x80)
-            if !marks.isUnmarked { return at &+ marks.firstMark }
+            if !marks.isUnmarked { return at &+ marks.firstMarked }
             at &+= 16
         }
         while at < end, unsafe base.load(fromByteOffset: at, as: UInt8.self) < 0x80 { at &+= 1 }

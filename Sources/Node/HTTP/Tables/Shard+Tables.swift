@@ -199,7 +199,13 @@ extension Shard {
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)
         }
         let record = store.keyspace.get(key, at: turn.wallMs)
-        if let refusal = refusal(work, record) { return refusal }
+        let access = store.writing(work.table, work.asker)
+        if let refusal = accessRefusal(work, record, access) { return refusal }
+        if unsafe work.ifMatch != nil || work.ifNoneMatch != nil,
+            let refusal = conditionRefusal(work, record)
+        {
+            return refusal
+        }
         if store.isHeldBack(work.asker), work.grows, !work.isDraft {
             var outcome = Outcome.error(
                 .serviceUnavailable,
@@ -209,8 +215,7 @@ extension Shard {
         }
         var command = unsafe Command(
             .put, key, by: work.asker.principal,
-            reach: store.writing(work.table, work.asker).reach(
-                at: work.key, deletes: work.kind == .delete),
+            reach: access.reach(at: work.key, deletes: work.kind == .delete),
             value: work.form == .record
                 ? Value(.json, work.value)
                 : Value(.bytes, work.value, contentType: work.contentType))
@@ -313,9 +318,14 @@ extension Shard {
     }
 
     /// Why the client may not write the key; nil if it may.
-    @inline(__always)
     mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        let access = store.writing(work.table, work.asker)
+        accessRefusal(work, record, store.writing(work.table, work.asker))
+    }
+
+    @inline(always)
+    private mutating func accessRefusal(
+        _ work: TableWork, _ record: Record?, _ access: Access
+    ) -> Outcome? {
         guard unsafe access.reach(at: work.key, deletes: work.kind == .delete) != .nothing else {
             return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.asker))
         }
@@ -323,9 +333,8 @@ extension Shard {
         return nil
     }
 
-    /// Why a write is refused: first because of the record's owner, then because of a precondition.
-    private mutating func refusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        if let refusal = accessRefusal(work, record) { return refusal }
+    /// Why a precondition refuses a write; nil if all hold.
+    private mutating func conditionRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
         if let field = unsafe work.ifMatch {
             guard let matches = unsafe Self.matches(field, record, allowsWeak: false) else {
                 return Self.malformedTag
