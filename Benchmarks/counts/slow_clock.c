@@ -19,3 +19,10 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     time->tv_sec = (time_t)(seconds / slowdown);
     return result;
 }
+
+// The timer that interrupts long scripts never fires. It would fire by the processor's real time, so counts
+// would not repeat.
+int timer_settime(timer_t timer, int flags, const struct itimerspec *value, struct itimerspec *old) {
+    (void)timer, (void)flags, (void)value, (void)old;
+    return 0;
+}

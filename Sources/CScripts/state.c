@@ -190,6 +190,8 @@ static void *resize(script *s, void *old, size_t bytes) {
 
 static void *allocate(void *context, void *old, size_t old_bytes, size_t bytes) {
     (void)old_bytes;
+    // Lua frees the parts of a table even if it has none.
+    if (!old && !bytes) return NULL;
     timer_hold();
     void *made = resize(context, old, bytes);
     // Lua now raises an error, and so abandons a reply that it was reading.

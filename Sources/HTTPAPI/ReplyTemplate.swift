@@ -1,6 +1,6 @@
 public import Wire
 
-/// The head of a 200 reply with JSON on a connection that stays open, up to the value of
+/// The head of a successful reply with JSON on a connection that stays open, up to the value of
 /// Content-Length.
 public struct ReplyTemplate {
     @usableFromInline var text: InlineArray<128, UInt8>
@@ -9,14 +9,14 @@ public struct ReplyTemplate {
     @usableFromInline var length = -1
     @usableFromInline var countWithLength = 0
 
-    public init(date: HTTPDate) {
+    public init(_ status: HTTPStatus, date: HTTPDate) {
         text = InlineArray(repeating: 0)
         count = 0
         var span = text.mutableSpan
         count = unsafe span.withUnsafeMutableBufferPointer { place in
             var writer = unsafe ByteWriter(
                 place.baseAddress.unsafelyUnwrapped, capacity: place.count)
-            HTTPReplyHead.start(.ok, keepAlive: true, date: date, into: &writer)
+            HTTPReplyHead.start(status, keepAlive: true, date: date, into: &writer)
             HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
             HTTPReplyHead.begin("Content-Length", into: &writer)
             return writer.count

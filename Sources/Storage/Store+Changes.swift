@@ -62,6 +62,7 @@ extension Store {
         ownSpaceKeys = max(0, ownSpaceKeys + (change.kind == .updated ? 1 : -1))
     }
 
+    @inline(always)
     private mutating func appendToJournal(_ change: Change) {
         // An expiry is not logged, because it follows from the record's own expiry time.
         guard change.position > 0, let journal = unsafe journal else {

@@ -86,6 +86,13 @@ uint32_t nt_crc32c(uint32_t crc, const void *bytes, size_t count);
 /// The same by table, on any processor: what the other is tested against.
 uint32_t nt_crc32c_portable(uint32_t crc, const void *bytes, size_t count);
 
+NT_INLINE bool nt_word_has_brace(const uint8_t *bytes) {
+    uint64_t word;
+    memcpy(&word, bytes, 8);
+    word ^= 0x7B7B7B7B7B7B7B7B;
+    return (word - 0x0101010101010101) & ~word & 0x8080808080808080;
+}
+
 /// Whether one of the bytes is a `{`: eight at a time, for a call of memchr takes longer than most keys.
 static inline bool nt_has_brace(const uint8_t *bytes, size_t count) {
     if (count < 8) {
@@ -93,14 +100,10 @@ static inline bool nt_has_brace(const uint8_t *bytes, size_t count) {
             if (bytes[place] == '{') return true;
         return false;
     }
-    for (size_t place = 0; place < count; place += 8) {
-        uint64_t word;
-        // The last word overlaps the one before.
-        memcpy(&word, bytes + (place < count - 8 ? place : count - 8), 8);
-        word ^= 0x7B7B7B7B7B7B7B7B;
-        if ((word - 0x0101010101010101) & ~word & 0x8080808080808080) return true;
-    }
-    return false;
+    // The last word may overlap the one before.
+    for (size_t place = 0; place + 8 < count; place += 8)
+        if (nt_word_has_brace(bytes + place)) return true;
+    return nt_word_has_brace(bytes + count - 8);
 }
 
 /// Brings the memory of whole pages to other addresses, without copying it. The old ones stay mapped and

@@ -20,6 +20,7 @@ import Wire
     /// The head of the most common reply, up to its length. It is written again when the date
     /// changes, so that each reply needs one copy instead of ten.
     var okHead: ReplyTemplate
+    var createdHead: ReplyTemplate
     /// Serial numbers that distinguish successive listings, or WebSocket sessions, in one
     /// connection slot.
     var listingSerial: UInt32 = 0
@@ -34,6 +35,7 @@ import Wire
         unsafe scratch = .allocate(capacity: Self.scratchBytes)
         unsafe aheadReads = .allocate(capacity: PlainRead.aheadMax)
         unsafe aheadHashes = .allocate(capacity: Shard.fetchedAheadMax)
-        okHead = ReplyTemplate(date: date)
+        okHead = ReplyTemplate(.ok, date: date)
+        createdHead = ReplyTemplate(.created, date: date)
     }
 }

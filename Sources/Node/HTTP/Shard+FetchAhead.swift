@@ -44,7 +44,7 @@ extension Shard {
     ) -> UInt64? {
         if let session = unsafe line.resp {
             let all = unsafe UnsafeRawBufferPointer(start: bytes, count: count)
-            guard let (key, _) = unsafe RESPLookahead.key(all, at: 0) else { return nil }
+            guard let (key, _) = unsafe RESPLookahead.firstArgument(all, at: 0) else { return nil }
             let name = unsafe UnsafeRawBufferPointer(rebasing: all[key])
             return unsafe store.keyspace.hashing.hash(session.pointee.context.table, name)
         }

@@ -94,7 +94,7 @@ import Keyspace
 
 /// The optional header fields of a reply.
 struct AnswerExtras {
-    static let none = AnswerExtras()
+    static var none: AnswerExtras { AnswerExtras() }
 
     /// 0: the reply has no Retry-After field.
     var retryAfterS: UInt32 = 0

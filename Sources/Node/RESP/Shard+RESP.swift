@@ -141,19 +141,16 @@ extension Shard {
     /// Makes the processor fetch the records of a pipeline's commands in parallel, before the first
     /// command runs. A single command gains nothing from this.
     private mutating func prefetchRecords(_ bytes: UnsafeRawBufferPointer, _ table: TableNumber) {
-        guard var (key, at) = unsafe RESPLookahead.key(bytes, at: 0) else { return }
         let hashes = unsafe http.aheadHashes
-        var count = 0
-        while true {
+        var (at, count) = (0, 0)
+        while count < Self.prefetchedMax,
+            let (key, end) = unsafe RESPLookahead.key(bytes, at: at)
+        {
             let name = unsafe UnsafeRawBufferPointer(rebasing: bytes[key])
             let hash = unsafe store.keyspace.hashing.hash(table, name)
             store.keyspace.prepare(hash)
             unsafe hashes[count] = hash
-            count &+= 1
-            guard count < Self.prefetchedMax,
-                let (following, end) = unsafe RESPLookahead.key(bytes, at: at)
-            else { break }
-            (key, at) = (following, end)
+            (at, count) = (end, count &+ 1)
         }
         for place in 0..<count { unsafe store.keyspace.fetch(hashes[place]) }
     }

@@ -245,7 +245,8 @@ import Wire
                 saveKeyUses()
             }
             turn.date = HTTPDate(epochSeconds: second)
-            http.okHead = ReplyTemplate(date: turn.date)
+            http.okHead = ReplyTemplate(.ok, date: turn.date)
+            http.createdHead = ReplyTemplate(.created, date: turn.date)
         }
         if let retry = transport.acceptRetryMs, retry <= turn.nowMs {
             transport.acceptRetryMs = nil

@@ -68,7 +68,12 @@ public enum RecordText {
         }
         writer.write(decimal: record.version)
         writer.write(timestampName)
-        writer.write(decimal: UInt64(record.timestamp.magnitude))
+        let time = record.timestamp.magnitude
+        if DigitText.isTime(time) {
+            unsafe DigitText.writeTime(time, to: writer.reserve(13))
+        } else {
+            writer.write(decimal: time)
+        }
         writer.write(ownerName)
         if unsafe owner.isEmpty {
             writer.write(null)

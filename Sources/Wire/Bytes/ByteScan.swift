@@ -81,6 +81,12 @@ extension SIMD16<UInt8> {
     @inline(__always)
     var isUnmarked: Bool { nt_top_bits(self) == 0 }
 
+    /// The first marked lane among the last `count`, counted from the first of these; or `count`.
+    @inline(__always)
+    func firstMarked(inLast count: Int) -> Int {
+        ((UInt32(nt_top_bits(self)) | 1 << 16) &>> (16 &- count)).trailingZeroBitCount
+    }
+
     /// The first marked lane, or 16.
     @inline(__always)
     var firstMarked: Int { nt_top_bits(self).trailingZeroBitCount }

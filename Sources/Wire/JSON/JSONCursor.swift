@@ -95,7 +95,7 @@ struct JSONCursor {
     }
 
     /// Skips a string. The cursor must be at its opening quote.
-    @inline(__always)
+    @inline(always)
     mutating func skipString() -> Bool {
         sawEscape = false
         let i = stringStop(from: at &+ 1)
@@ -146,13 +146,17 @@ struct JSONCursor {
 
     /// The next byte that is not plain ASCII text: a quote, a backslash, a control character, or
     /// part of a longer sequence.
-    @inline(__always)
+    @inline(always)
     private func stringStop(from start: Int) -> Int {
         var i = start
         while i &+ 16 <= end {
             let stops = unsafe (base + i).loadUnaligned(as: SIMD16<UInt8>.self).stringStops
             if !stops.isUnmarked { return i &+ stops.firstMarked }
             i = i &+ 16
+        }
+        if end >= 16, i < end {
+            let last = unsafe (base + (end &- 16)).loadUnaligned(as: SIMD16<UInt8>.self)
+            return i &+ last.stringStops.firstMarked(inLast: end &- i)
         }
         while i < end {
             let byte = self[i]
@@ -215,7 +219,7 @@ struct JSONCursor {
     }
 
     /// Skips the number at the cursor (RFC 8259 §6).
-    @inline(__always)
+    @inline(always)
     mutating func skipNumber() -> Bool {
         var i = at
         if self[i] == 0x2D { i = i &+ 1 }

@@ -1,8 +1,8 @@
 /// Fast path for lengths of one to three digits, which nearly all commands have.
-enum RESPLength {
+@usableFromInline enum RESPLength {
     /// Returns the number at `start` and the offset after its line. Returns nil if the number is
     /// too long, invalid or incomplete; the general parser then handles it.
-    @inline(__always)
+    @inlinable @inline(always)
     static func short(
         _ bytes: UnsafeRawBufferPointer, at start: Int
     ) -> (value: Int, next: Int)? {
@@ -24,23 +24,38 @@ enum RESPLength {
 public enum RESPLookahead {
     /// Returns the first argument of the command at `start`, and the offset of the next command.
     /// Returns nil if the command has no argument, is incomplete or has an unusual form.
-    @inline(__always)
+    @inlinable @inline(always)
     public static func key(
         _ bytes: UnsafeRawBufferPointer, at start: Int
     ) -> (key: Range<Int>, next: Int)? {
-        guard start < bytes.count, unsafe bytes[start] == UInt8(ascii: "*"),
-            let (count, first) = unsafe RESPLength.short(bytes, at: start &+ 1), count > 1
-        else { return nil }
-        var at = first
-        var key = 0..<0
-        for word in 0..<count {
-            guard at < bytes.count, unsafe bytes[at] == UInt8(ascii: "$"),
-                let (length, next) = unsafe RESPLength.short(bytes, at: at &+ 1),
-                next &+ length &+ 2 <= bytes.count
-            else { return nil }
-            if word == 1 { key = next..<(next &+ length) }
-            at = next &+ length &+ 2
+        guard let (key, following) = unsafe firstArgument(bytes, at: start) else { return nil }
+        var (at, left) = (key.upperBound &+ 2, following)
+        while left > 0 {
+            guard let word = unsafe word(bytes, at: at) else { return nil }
+            (at, left) = (word.upperBound &+ 2, left &- 1)
         }
         return (key, at)
+    }
+
+    /// Returns the first argument, and how many follow it. Those need not have arrived.
+    @inlinable @inline(always)
+    public static func firstArgument(
+        _ bytes: UnsafeRawBufferPointer, at start: Int
+    ) -> (key: Range<Int>, following: Int)? {
+        guard start < bytes.count, unsafe bytes[start] == UInt8(ascii: "*"),
+            let (count, first) = unsafe RESPLength.short(bytes, at: start &+ 1), count > 1,
+            let name = unsafe word(bytes, at: first),
+            let key = unsafe word(bytes, at: name.upperBound &+ 2)
+        else { return nil }
+        return (key, count &- 2)
+    }
+
+    @inlinable @inline(always)
+    static func word(_ bytes: UnsafeRawBufferPointer, at: Int) -> Range<Int>? {
+        guard at < bytes.count, unsafe bytes[at] == UInt8(ascii: "$"),
+            let (length, next) = unsafe RESPLength.short(bytes, at: at &+ 1),
+            next &+ length &+ 2 <= bytes.count
+        else { return nil }
+        return unsafe Range(uncheckedBounds: (next, next &+ length))
     }
 }

@@ -174,6 +174,7 @@ extension Shard {
         return outcome
     }
 
+    @inline(always)
     private mutating func outcome(of work: TableWork) -> Outcome {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         if work.kind == .get {
@@ -535,12 +536,16 @@ extension Shard {
         let isCoded = extras.isCompressible && shape.coding != .identity && status == .ok
         if let type = extras.valueType {
             writer = beginValue(line, shape, status, type: type, count: count)
-        } else if status == .ok, !isCoded,
+        } else if status == .ok || status == .created, !isCoded,
             shape.isDisjoint(with: [.closes, .version10, .crossOrigin])
         {
             writer = self.writer(line)
             metrics.counters.answers2xx &+= 1
-            http.okHead.write(contentLength: count, into: &writer)
+            if status == .ok {
+                http.okHead.write(contentLength: count, into: &writer)
+            } else {
+                http.createdHead.write(contentLength: count, into: &writer)
+            }
         } else {
             writer = beginReply(line, shape, status)
             if status.allowsBody {
