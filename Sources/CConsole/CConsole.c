@@ -295,6 +295,9 @@ static const unsigned char dependencies_md[] = {
 static const unsigned char vps_md[] = {
 #embed "../../docs/guides/vps.md"
 };
+static const unsigned char counts_md[] = {
+#embed "../../docs/reference/counts.md"
+};
 static const unsigned char bench_md[] = {
 #embed "../../docs/reference/bench.md"
 };
@@ -405,6 +408,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/performance.md", MARKDOWN, performance_md),
     FILE("/assets/docs/dependencies.md", MARKDOWN, dependencies_md),
     FILE("/assets/docs/vps.md", MARKDOWN, vps_md),
+    FILE("/assets/docs/counts.md", MARKDOWN, counts_md),
     FILE("/assets/docs/bench.md", MARKDOWN, bench_md),
 };
 
