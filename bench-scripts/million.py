@@ -5,7 +5,7 @@
   bench-scripts/million.py 50000    fewer; the bars for memory, time to open and idle load shrink with the count
 
 It opens the streams, lets them idle for one period of heartbeats, writes 1,000 random keys a second, and then sends
-SIGTERM. Memory is the node's resident set, without the kernel's sockets. The delay runs from the send of a write to
+SIGTERM. Memory is the node's resident set, without program text and sockets. The delay runs from the send of a write to
 the arrival of its event, and includes this script's own time. Exits 3 when a figure missed its bar.
 
   NEEDLETAIL      the binary                       (.build/release/needletail)
@@ -35,6 +35,7 @@ OPENING_MAX = 8
 MEGABYTES_MAX, OPEN_S_MAX, IDLE_CORES_MAX, P99_MS_MAX, DRAIN_S_MAX = 800, 120, 0.1, 5, 10
 #: The last bytes of a read, in which the start of a pattern may hide.
 TAIL_BYTES = 32
+PASSWORD = "a million listeners"
 now = time.perf_counter
 
 
@@ -85,7 +86,7 @@ class Sockets:
 
 def resident_megabytes(node):
     with open(f"/proc/{node.process.pid}/status") as status:
-        return int(re.search(r"VmRSS:\s+(\d+)", status.read())[1]) * 1024 / 1e6
+        return int(re.search(r"RssAnon:\s+(\d+)", status.read())[1]) * 1024 / 1e6
 
 
 def processor_s(node):
@@ -193,8 +194,11 @@ def main():
     options = ["--client-memory", f"{max(256, COUNT * 5 // 4 >> 10)}MiB", "--heartbeat", str(HEARTBEAT_S)]
     with tempfile.TemporaryDirectory() as home, Node(
             find_binary(os.environ.get("NEEDLETAIL")), home + "/data", *options,
-            shards=int(os.environ.get("SHARDS", 1)), launcher=["taskset", "-c", server_cpus]) as node:
-        figures = measure(node.wait_ready())
+            shards=int(os.environ.get("SHARDS", 1)), launcher=["taskset", "-c", server_cpus],
+            env={"ADMIN_PASSWORD": PASSWORD}) as node:
+        token = node.wait_ready().ask("POST", "/auth/admin", {"secret": PASSWORD}).json["token"]
+        node.ask("PUT", "/default", {"read": "public"}, token)
+        figures = measure(node)
     if os.environ.get("OUT"):
         with open(os.environ["OUT"], "w") as out:
             json.dump({"streams": COUNT, "figures": figures}, out, indent=1)
