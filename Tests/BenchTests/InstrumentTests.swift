@@ -318,6 +318,33 @@ import func TestClient.requireInTime
         }
     }
 
+    private let drops =
+        "drops --warmup 0 --arrivals even --duration 1s --rate 100 --listeners 4 --keys 1 "
+        + "--outage 200ms "
+
+    @Test func `listeners that lose their network end with all that a good server has`() throws {
+        var faults = Faults()
+        faults.tellsState = true
+        let (report, _) = try run(drops + "--drain 30s", faults)
+        #expect((report.figure("outages") ?? 0) >= 4)
+        #expect((report.figure("deliveries") ?? 0) + (report.figure("conflated") ?? 0) == 400)
+        for fault in ["missed", "duplicates", "out_of_order", "behind_at_end"] {
+            #expect(report.figure(fault) == 0, "\(fault)")
+        }
+    }
+
+    @Test func `what a server sends during an outage and never again has not arrived`() throws {
+        try inOneOfSeveralTries {
+            var faults = Faults()
+            faults.resumption = .silence
+            let (report, _) = try run(drops + "--drain 1s", faults)
+            try requireInTime(report.figure("missed") ?? 0 > 0)
+            let deliveries = try #require(report.figure("deliveries"))
+            #expect(deliveries < 400)
+            #expect(report.figure("arrived") == deliveries / 400 * 100)
+        }
+    }
+
     @Test func `idle streams are held and counted`() throws {
         try inOneOfSeveralTries {
             let (report, _) = try run("hold --listeners 40 --duration 200ms --warmup 0", Faults())

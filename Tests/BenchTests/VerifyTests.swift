@@ -18,7 +18,8 @@ import Testing
     @Test(arguments: Promise.table.indices)
     func `ours are harder than those of what is replaced`(_ index: Int) {
         let promise = Promise.table[index]
-        if let promised = promise.promised { #expect(promise.ours < promised) }
+        guard let promised = promise.promised else { return }
+        #expect(promise.unit == .percent ? promise.ours == 100 : promise.ours < promised)
     }
 
     @Test func `the promised figure decides, and our own aim does not`() throws {
@@ -27,6 +28,26 @@ import Testing
         #expect(try holds("push", 4.99))
         #expect(try !holds("push", 5.01))
         #expect(try holds("broadcast", 900))
+    }
+
+    @Test func `one lost entry in a million fails, and does not read as all of them`() throws {
+        #expect(try holds("drops", 100))
+        #expect(try !holds("drops", 99.9999))
+        #expect(Verdicts.value(99.9999, .percent) == "99.99 %")
+        #expect(try holds("storm", 5000))
+        #expect(try !holds("storm", 5001))
+    }
+
+    @Test func `a storm with fewer listeners than promised neither passes nor fails`() throws {
+        #expect(VerifyRun.listenersMax(files: 20_000) >= Promise.stormListeners)
+        #expect(VerifyRun.listenersMax(files: 1024) < 700)
+        #expect(VerifyRun.listenersMax(files: 64) == 1)
+        let line = Verdicts.Line(
+            promise: try promise("storm"), measured: 80, remark: "", isWhole: true, isPartial: true)
+        let verdicts = Verdicts(lines: [line])
+        #expect(verdicts.hold)
+        #expect(verdicts.table.hasSuffix("PART\n\n0 passed, 0 failed, 1 measured in part\n"))
+        #expect(Page(verdicts, label: "").text.contains("keeps 0 of 1 promises"))
     }
 
     @Test func `a smoke run passes however slow it is`() throws {

@@ -63,12 +63,42 @@ import Testing
             ("get h:1 --header nonsense", "is not a line such as"),
             ("push h:1 --listeners 3 --stopped 4", "more than the listeners there are"),
             ("push h:1 --writers 9", "more than the connections they share"),
+            ("push h:1 --h2 10 --ws", "--h2: is for listeners"),
+            ("get h:1 --h2 10", "--h2: is for listeners"), ("storm --log", "--log: is for push"),
+            ("drops h:1 --outage 0", "--outage: must be longer"),
+            ("storm h:1", "one word too many"),
             ("verify --only speed", "is not of memory, disk"), ("verify h:1", "one word too many"),
         ])
     func `a wrong word is answered with the word and what is right`(_ line: String, _ why: String) {
         let answer = refusal(line)
         #expect(answer.hasPrefix("needletail-bench: ") && answer.contains(why), "\(answer)")
         #expect(!answer.contains("\n"))
+    }
+
+    @Test func `a million listeners over HTTP2 need one source address`() throws {
+        let settings = try settings("push --h2 100 --listeners 1000000")
+        #expect(settings.sockets == 10_000 && settings.sources == 1)
+    }
+
+    @Test func `logs are appended to and followed in a table of their own`() throws {
+        let settings = try settings("drops --log")
+        #expect(settings.publishMethod == "POST")
+        #expect(settings.publishPath == "/bench-log/append/{key}")
+        #expect(settings.subscribePath == "/bench-log/subscribe/{key}?from=end")
+    }
+
+    @Test func `a page has the answer and a chart, loads nothing, and takes no label for markup`() {
+        var report = report(rate: 1234, latency: 2_500_000)
+        report.label = "<script>"
+        let text = Page(report).text
+        #expect(text.contains("<h1>1,234 replies a second, 99 % of them within 2.5 ms.</h1>"))
+        #expect(text.contains("<path class=curve d=\"M56.0 ") && text.contains("Caution: none"))
+        #expect(text.contains("&lt;script&gt;"))
+        for word in ["<script", " src=", "href=", "url("] { #expect(!text.contains(word)) }
+    }
+
+    @Test func `a progress bar is as full as the work is done`() {
+        #expect(Progress.bar(2500, of: 10_000) == "[#####...............] 2,500 of 10,000")
     }
 
     @Test func `help names every option and fits a screen's width`() throws {

@@ -44,7 +44,9 @@ struct Page {
                 table += "<td class=n>" + (value.map { Verdicts.value($0, promise.unit) } ?? "-")
             }
             table += "<td class=\(word.lowercased())>\(word)"
-            charts += line.latencies.map { ("\(promise.name): \($0.name)", $0) }
+            charts += line.latencies.map {
+                (promise.name + (line.latencies.count > 1 ? ": \($0.name)" : ""), $0)
+            }
         }
         body = "<div class=sheet><table>\(table)</table></div>" + Self.charts(charts)
     }
@@ -140,7 +142,7 @@ struct Page {
     /// Latency by percentile. Each step to the right is another nine, and each step up is ten times
     /// as long.
     private static func chart(_ title: String, _ latency: Report.Latency) -> String {
-        let (left, right, top, bottom) = (48.0, 316.0, 8.0, 148.0)
+        let (left, right, top, bottom) = (56.0, 316.0, 8.0, 148.0)
         let nines = ["0", "90", "99", "99.9", "99.99 %"]
         let low = log10(Double(max(latency.minimum, 1000))).rounded(.down)
         let high = max(log10(Double(max(latency.maximum, 1000))).rounded(.up), low + 1)
@@ -215,6 +217,7 @@ struct Page {
         .charts{display:grid;gap:1rem;grid-template-columns:repeat(auto-fill,minmax(18rem,1fr))}
         figure{padding:1rem;display:grid;gap:.5rem}
         figcaption{display:flex;justify-content:space-between;align-items:baseline;gap:.5rem}
+        figcaption small{white-space:nowrap}
         .figures{display:flex;gap:1.5rem;font-size:1.125rem}
         text{fill:var(--dim);font-size:12px;text-anchor:middle}.y{text-anchor:end}
         .rule{stroke:var(--line)}.area{fill:var(--ink);opacity:.07}

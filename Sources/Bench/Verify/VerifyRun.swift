@@ -341,7 +341,7 @@ struct VerifyRun {
         words.durationMs = min(words.durationMs, Self.dropsMsMax)
         words.drainMs = max(words.drainMs, words.outageMs + 5_000)
         if settings.isSmoke { words.outageMs = 100 }
-        if promise.name == "drops" { words.useLogs() }
+        if promise.name == "drops" { words.useLogs() } else { words.http2Streams = 10 }
         let report = try run(words)
         var fault = faults(report, listeners: listeners)
         let arrived = report.figure("arrived")
