@@ -178,6 +178,9 @@ static const unsigned char logs_md[] = {
 static const unsigned char spread_md[] = {
 #embed "../../docs/guides/spread.md"
 };
+static const unsigned char spread_redis_md[] = {
+#embed "../../docs/reference/spread-redis.md"
+};
 static const unsigned char chat_md[] = {
 #embed "../../docs/guides/chat.md"
 };
@@ -369,6 +372,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/files.md", MARKDOWN, files_md),
     FILE("/assets/docs/logs.md", MARKDOWN, logs_md),
     FILE("/assets/docs/spread.md", MARKDOWN, spread_md),
+    FILE("/assets/docs/spread-redis.md", MARKDOWN, spread_redis_md),
     FILE("/assets/docs/chat.md", MARKDOWN, chat_md),
     FILE("/assets/docs/presence.md", MARKDOWN, presence_md),
     FILE("/assets/docs/replace-polling.md", MARKDOWN, replace_polling_md),

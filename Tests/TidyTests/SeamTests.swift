@@ -25,7 +25,9 @@ private let allowedFolders: [String: [String]] = [
     "transport.driver": ["Commit", "HTTP", "Live"],
 
     "peers.exchange": ["Operations", "Spread"], "peers.leaseWaiters": ["RESP"],
-    "peers.isNew": ["Start"],
+    "peers.isNew": ["Start"], "peers.groupWaiters": ["RESP"],
+    // A sweep is a walk.
+    "peers.walks": ["Spread"], "peers.retryMs": ["Spread"],
     "peers.flows": ["Spread"], "peers.hasQueued": ["Spread"], "peers.passing": ["HTTP", "Spread"],
     "transactions.activeWriters": ["Commit"], "transactions.blocksAllWriters": ["Commit"],
     "transactions.blocksLongWriters": ["Commit", "RESP"], "transactions.longWriters": ["Commit"],

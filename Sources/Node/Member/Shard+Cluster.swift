@@ -15,6 +15,9 @@ import Wire
 /// Handles the messages from the cluster thread. A record of another node is merged by its stamp,
 /// then journaled and published like any other change.
 extension Shard {
+    var mayHaveOldMembers: Bool { peers.exchange.mayHaveOldMembers }
+    var isStrongLogStalled: Bool { peers.exchange.view.withLock { $0?.isLogStalled == true } }
+
     /// When the shard next has cluster work to do; nil: it has none.
     var clusterDueMs: UInt64? {
         mutating get {

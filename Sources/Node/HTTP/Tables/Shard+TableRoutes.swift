@@ -87,7 +87,7 @@ extension Shard {
                 settings.spread = nil
             }
             // A member of an earlier version would ignore all rules that come with this one.
-            if settings.spread != nil, peers.exchange.mayHaveOldMembers {
+            if settings.spread != nil, mayHaveOldMembers {
                 return replyError(
                     line, shape, .conflict, "spread cannot change, because \(Self.oldMembers)")
             }

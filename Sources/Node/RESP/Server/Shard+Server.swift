@@ -102,9 +102,7 @@ extension Shard {
         }
         let aliveCount = nodes.count(where: \.isAlive)
         // At most five engines keep the log, so three dead members may be its majority.
-        let isLogLost =
-            nodes.count - aliveCount >= 3
-            && peers.exchange.view.withLock { $0?.isLogStalled == true }
+        let isLogLost = nodes.count - aliveCount >= 3 && isStrongLogStalled
         if 2 * aliveCount > nodes.count, !isLogLost {
             forgetNode(node.origin)
         } else if !isForced {

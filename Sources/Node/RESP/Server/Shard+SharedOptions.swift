@@ -43,7 +43,7 @@ extension Shard {
     private func awaitsUpdates(_ option: SharedOption, _ value: String) -> Bool {
         let isNew = [.replicas, .healAfter, .respCluster].contains(option)
         return unsafe isNew && value != state.pointee.options.current[option]
-            && peers.exchange.mayHaveOldMembers
+            && mayHaveOldMembers
     }
 
     /// Why a CONFIG SET that did not reach `changeOption` cannot set this value.
