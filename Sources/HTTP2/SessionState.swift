@@ -40,6 +40,8 @@ internal import Glibc
     private var freePlaces: [UnsafeMutablePointer<StreamState>] = unsafe []
     /// The first parts of replies' heads, by stream.
     var partialHeads: [Int32: [UInt8]] = [:]
+    /// The bytes delivered to each paused stream. Their flow-control credit has not been returned.
+    var unconsumed: [Int32: Int] = [:]
     /// The streams announced to the owner, and those whose request head is incomplete.
     private(set) var streamCount = 0
     private(set) var unfinishedCount = 0
@@ -181,7 +183,7 @@ internal import Glibc
         if let data = unsafe nghttp2_session_get_stream_user_data(handle, lastStream) {
             let stream = unsafe data.assumingMemoryBound(to: StreamState.self)
             if unsafe stream.pointee.isPaused {
-                unsafe stream.pointee.unconsumed += UInt32(flow)
+                unconsumed[lastStream, default: 0] += flow
                 return
             }
         }

@@ -53,8 +53,7 @@ import Invariant
 
     public func receive() {
         unsafe state.pointee.isPaused = false
-        unsafe consume(state.pointee.unconsumed)
-        unsafe state.pointee.unconsumed = 0
+        returnCredit()
     }
 
     /// Abandons the stream; `.closed` follows. The bytes of a pending send are no longer read.
@@ -64,7 +63,7 @@ import Invariant
             unsafe reset(state.pointee.isComplete ? NGHTTP2_NO_ERROR : NGHTTP2_CANCEL)
             unsafe nghttp2_session_set_stream_user_data(session, state.pointee.id, nil)
         }
-        unsafe consume(state.pointee.unconsumed)
+        returnCredit()
         unsafe state.pointee.isReleased = true
         unsafe state.pointee.pending = nil
         unsafe state.pointee.owner.pointee.events.append(.init(kind: .closed, stream: state))
@@ -74,8 +73,12 @@ import Invariant
 
     private var session: OpaquePointer { unsafe state.pointee.owner.pointee.handle }
 
-    private func consume(_ count: UInt32) {
-        if count > 0 { unsafe nghttp2_session_consume(session, state.pointee.id, Int(count)) }
+    private func returnCredit() {
+        let (owner, id) = unsafe (state.pointee.owner, state.pointee.id)
+        guard unsafe !owner.pointee.unconsumed.isEmpty,
+            let count = unsafe owner.pointee.unconsumed.removeValue(forKey: id)
+        else { return }
+        unsafe nghttp2_session_consume(session, id, count)
     }
 
     private func reset(_ code: nghttp2_error_code) {
@@ -204,7 +207,7 @@ import Invariant
     }
 }
 
-/// A node may have a million of these, so the fields are ordered to leave no gaps: 48 bytes.
+/// A node may have a million of these, so the fields are ordered to leave no gaps: 40 bytes.
 @safe struct StreamState {
     /// The HTTP/1.1 framing of the request's body.
     enum Framing {
@@ -221,8 +224,6 @@ import Invariant
     var id: Int32
     var line = UInt32.max
     var pendingCount: UInt32 = 0
-    /// Bytes delivered while paused. Their flow-control credit has not been returned.
-    var unconsumed: UInt32 = 0
 
     init(owner: UnsafeMutablePointer<SessionState>, id: Int32) {
         unsafe self.owner = unsafe owner

@@ -20,6 +20,10 @@ extension Shard {
     private static let deliveriesWhenBehind = 32
     /// In the turn's budget, one catch-up page counts as this many deliveries.
     private static let pageDeliveries = 8
+    /// So many small pages for HTTP/2 streams are free in a turn, because they need no send of their
+    /// own. A turn opens hundreds of such streams, and events would wait behind their pages.
+    private static let freePagesPerTurn = 2048
+    private static let freePageBytesMax = 2048
     /// When the first event in the queue has waited this long, events of the same key are
     /// conflated.
     private static let conflateAfterMs: UInt64 = 50
@@ -92,6 +96,7 @@ extension Shard {
     /// Delivers queued events, as many as one turn allows.
     mutating func fanOut() {
         var budget = transport.driver.isBehind ? Self.deliveriesWhenBehind : Self.deliveriesPerTurn
+        var freePages = Self.freePagesPerTurn
         while budget > 0 {
             if let frame = unsafe live.subscribers.current {
                 unsafe continueFanOut(of: frame, &budget)
@@ -104,13 +109,19 @@ extension Shard {
             case .event(let frame): unsafe beginFanOut(of: frame)
             case .page(let memory):
                 let head = unsafe memory.assumingMemoryBound(to: EventPage.Head.self)
+                var cost = Self.pageDeliveries
                 if unsafe head.pointee.sourceChange == nil {
+                    if freePages > 0, unsafe head.pointee.heldBytes <= Self.freePageBytesMax,
+                        unsafe transport.isStream(head.pointee.connection)
+                    {
+                        (freePages, cost) = (freePages - 1, 0)
+                    }
                     unsafe applyCatchUpPage(memory)
                 } else if unsafe !restartStreams(after: &head.pointee, &budget) {
                     return live.subscribers.queue.putBack(item)
                 }
                 unsafe EventPage.release(memory, countedIn: clientMemory)
-                budget -= Self.pageDeliveries
+                budget -= cost
             case .lost(let shard): restartStreams(of: shard)
             }
         }

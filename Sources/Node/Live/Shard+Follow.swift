@@ -79,7 +79,7 @@ extension Shard {
         let stream = unsafe live.subscribers.slots.place(number)
         unsafe stream.pointee.logs?.then = then
         unsafe stream.pointee.flags.insert(.isExpiring)
-        unsafe stream.pointee.beatMs = turn.nowMs + timeoutMs
+        unsafe stream.pointee.scheduleBeat(atMs: turn.nowMs + timeoutMs)
         startStream(line, listener)
         return true
     }

@@ -99,14 +99,14 @@ extension Shard {
                 return false
             }
         }
-        var beatMs = turn.nowMs + live.subscribers.roll(settings.heartbeatMs) + 1
+        let beatMs = turn.nowMs + live.subscribers.roll(settings.heartbeatMs) + 1
         if format != .webSocket, listener.dialect != .poll,
             let carrier = transport.carrier(of: line), case .http2(let session) = carrier.session
         {
             if session.heartbeatDueMs == .max { session.heartbeatDueMs = beatMs }
-            beatMs = .max
+            unsafe stream.pointee.flags.insert(.sharesBeat)
         }
-        unsafe stream.pointee.beatMs = beatMs
+        unsafe stream.pointee.scheduleBeat(atMs: beatMs)
         return true
     }
 
@@ -182,14 +182,17 @@ extension Shard {
                 store.registry.listen(to: wanted.table, begins: true)
             }
             let subscription = unsafe live.subscribers.topics.subscription(listener)
-            if unsafe stream.pointee.lastSubscription == TopicIndex.none {
+            if isFirst {
                 unsafe stream.pointee.firstSubscription = listener
             } else {
-                let last = unsafe live.subscribers.topics.subscription(
-                    stream.pointee.lastSubscription)
+                var last = unsafe live.subscribers.topics.subscription(
+                    stream.pointee.firstSubscription)
+                while unsafe last.pointee.nextOfStream != TopicIndex.none {
+                    unsafe last = unsafe live.subscribers.topics.subscription(
+                        last.pointee.nextOfStream)
+                }
                 unsafe last.pointee.nextOfStream = listener
             }
-            unsafe stream.pointee.lastSubscription = listener
             unsafe stream.pointee.subscriptionCount += 1
             unsafe stream.pointee.pending += 1
             unsafe stream.pointee.flags.remove(.isCurrent)
@@ -386,7 +389,7 @@ extension Shard {
     mutating func setStreamDeadline(_ line: Line, _ number: UInt32) {
         guard case .http = line.session else { return settle(line) }
         let stream = unsafe live.subscribers.slots.place(number)
-        var dueMs = unsafe stream.pointee.beatMs
+        var dueMs = unsafe stream.pointee.beatDueMs(nowMs: turn.nowMs)
         if let tokenDueMs = tokenIsDueMs(line) {
             dueMs = min(dueMs, turn.nowMs &+ UInt64(max(0, tokenDueMs - turn.wallMs)))
         }
@@ -402,7 +405,8 @@ extension Shard {
         }
         let stream = unsafe live.subscribers.slots.place(number)
         if unsafe stream.pointee.flags.contains(.ended) { return close(line) }
-        if unsafe stream.pointee.beatMs <= turn.nowMs, endPoll(line, number) { return }
+        let isDue = unsafe stream.pointee.beatDueMs(nowMs: turn.nowMs) == turn.nowMs
+        if isDue, endPoll(line, number) { return }
         if unsafe stream.pointee.flags.contains(.needsToken) {
             let endsAtMs = unsafe stream.pointee.credential.endsAtMs
             if endsAtMs <= turn.wallMs { return expireStream(line, number) }
@@ -413,8 +417,8 @@ extension Shard {
                 sendControl(number, "expiring")
             }
         }
-        if unsafe stream.pointee.beatMs <= turn.nowMs {
-            unsafe stream.pointee.beatMs = turn.nowMs + settings.heartbeatMs
+        if isDue {
+            unsafe stream.pointee.scheduleBeat(atMs: turn.nowMs + settings.heartbeatMs)
             // A heartbeat tells the client that the present state is complete. The client then
             // deletes every record that it has not received.
             if unsafe stream.pointee.heldBytes == 0, unsafe stream.pointee.pending == 0 {
@@ -433,7 +437,7 @@ extension Shard {
             let line = transport.line(index)
             guard line.state == .open, case .events(let number) = line.stream else { return }
             let stream = unsafe live.subscribers.slots.place(number).pointee
-            guard stream.beatMs == .max else { return }
+            guard stream.flags.contains(.sharesBeat) else { return }
             hasListeners = true
             guard stream.heldBytes == 0, stream.pending == 0,
                 line.firstBlock == Connection.noBlock,
@@ -519,7 +523,6 @@ extension Shard {
             listener = next
         }
         unsafe stream.pointee.firstSubscription = TopicIndex.none
-        unsafe stream.pointee.lastSubscription = TopicIndex.none
         unsafe stream.pointee.pending = 0
     }
 

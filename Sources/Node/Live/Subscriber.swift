@@ -46,11 +46,13 @@ import Keyspace
         static let followsLogs = Flags(rawValue: 1 << 11)
         /// The client adds and removes topics, so it keeps the offsets of its logs itself.
         static let mayGrow = Flags(rawValue: 1 << 12)
+        /// The stream's HTTP/2 connection keeps the time of its heartbeats.
+        static let sharesBeat = Flags(rawValue: 1 << 13)
     }
 
     static let spansShards = UInt16.max
 
-    // The order of the fields leaves no gaps: a subscriber takes 104 bytes.
+    // The order of the fields leaves no gaps: a subscriber takes 96 bytes.
 
     let connection: UInt32
     let serial: UInt32
@@ -66,17 +68,16 @@ import Keyspace
     /// Catch-up requests in flight.
     var asked: UInt16 = 0
     var firstSubscription = Slab<Subscriber>.none
-    var lastSubscription = Slab<Subscriber>.none
     var firstPiece = Slab<Subscriber>.none
     var lastPiece = Slab<Subscriber>.none
     /// Bytes that are queued for sending.
     var heldBytes: UInt32 = 0
     var skipped: UInt32 = 0
+    /// The lower half of the time of the next heartbeat.
+    private var beatMs: UInt32 = 0
     private var asker: Asker
     private var endsAtMs: Int64
     private var login: UInt64
-    /// When the next heartbeat is due; `.max` if its HTTP/2 connection keeps the time.
-    var beatMs: UInt64 = 0
     /// The client's network, whose share of the subscriptions is charged.
     let network: UInt64
     /// The last change that the stream has received, if all its topics are on one shard. Otherwise
@@ -98,6 +99,15 @@ import Keyspace
     }
 
     var mayGrow: Bool { flags.contains(.mayGrow) }
+
+    mutating func scheduleBeat(atMs dueMs: UInt64) { beatMs = UInt32(truncatingIfNeeded: dueMs) }
+
+    /// When the next heartbeat is due, but not before now; `.max` with `sharesBeat`.
+    func beatDueMs(nowMs: UInt64) -> UInt64 {
+        if flags.contains(.sharesBeat) { return .max }
+        return nowMs
+            + UInt64(max(0, Int32(bitPattern: beatMs &- UInt32(truncatingIfNeeded: nowMs))))
+    }
 
     var credential: Credential {
         get { Credential(asker: asker, endsAtMs: endsAtMs, login: login) }

@@ -43,7 +43,7 @@ enum HTTP2Conversation: Conversation {
         guard case .http2(let session) = line.session else { return }
         let isStuck = line.deadlineMeaning == .head && session.isWithinHead
         if line.deadlineMeaning == .beat {
-            shard.beatStreams(of: session)
+            // The heartbeats are made with this turn's frames.
             shard.transport.awaitFrames(of: line.number)
             return rest(line, in: &shard)
         }

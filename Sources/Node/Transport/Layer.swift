@@ -210,6 +210,10 @@ extension Transport {
         return streams[Int(line.number)]
     }
 
+    func isStream(_ number: UInt32) -> Bool {
+        number < streams.count && streams[Int(number)] != nil
+    }
+
     /// The HTTP/2 connection that carries a line; nil if the line is no stream.
     func carrier(of line: Line) -> Line? { stream(of: line).map { self.line($0.carrier) } }
 

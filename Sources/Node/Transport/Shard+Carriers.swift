@@ -77,7 +77,6 @@ extension Shard {
     }
 
     private mutating func produceFrames(_ line: Line, _ session: HTTP2Session) {
-        // A busy connection's timer watches its sends, so heartbeats are also checked here.
         beatStreams(of: session)
         takeStreamEvents(line, session)
         // A write without output may still unblock a stream, so stop only after two in a row.

@@ -74,7 +74,9 @@ extension Shard {
     /// a guest has the `fd` -1. A connection over the node's limit is still accepted while there are slots for such
     /// connections, so that it gets an error message.
     mutating func admit(on fd: Int32, carrier: Line? = nil) -> Line? {
-        guard !acceptsNoMoreRequests, let line = transport.takeSlot() else { return turnAway() }
+        guard !acceptsNoMoreRequests, let line = transport.takeSlot(isStream: carrier != nil) else {
+            return turnAway()
+        }
         // A refused connection does not count. Otherwise clients that reconnect again and again
         // would keep everybody out, even once there is room.
         let hasSocket = carrier == nil && fd >= 0

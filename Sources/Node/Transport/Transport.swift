@@ -20,6 +20,8 @@ import Synchronization
     let freePages: Pages
     var freeCount = 0
     var untouchedSlots = 0
+    /// Unused slots below `untouchedSlots`, which are set aside for HTTP/2 streams.
+    var streamRun: Range<Int> = 0..<0
     /// Open sockets.
     var openCount = 0
     /// Connections over `--max-connections`, which stay open until they get their error reply.
@@ -79,6 +81,9 @@ import Synchronization
     var stalledCheckMs: UInt64 = 0
 
     static let listenersMax = 4
+    /// HTTP/2 streams get their slots in runs of this length. So the sockets lie close together,
+    /// and the driver's table of them touches few pages.
+    private static let streamRunSlots = 4096
 
     static func make(
         driver: Driver, slotCount: Int, blockPoolBytes: Int, certificates: Certificates?,
@@ -132,12 +137,18 @@ import Synchronization
     // MARK: Slots
 
     /// A slot for one more connection, or nil when all are taken.
-    mutating func takeSlot() -> Line? {
+    mutating func takeSlot(isStream: Bool) -> Line? {
         if freeCount > 0 {
             freeCount -= 1
             return unsafe line(freeSlots[freeCount])
         }
-        guard untouchedSlots < slotCount else { return nil }
+        if isStream, streamRun.isEmpty {
+            streamRun = untouchedSlots..<min(slotCount, untouchedSlots + Self.streamRunSlots)
+            untouchedSlots = streamRun.upperBound
+        }
+        if isStream || untouchedSlots == slotCount {
+            return streamRun.popFirst().map { line(UInt32($0)) }
+        }
         untouchedSlots += 1
         return line(UInt32(untouchedSlots - 1))
     }

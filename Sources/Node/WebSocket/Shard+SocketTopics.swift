@@ -163,7 +163,6 @@ extension Shard {
             } else {
                 unsafe live.subscribers.topics.subscription(previous).pointee.nextOfStream = next
             }
-            if next == TopicIndex.none { unsafe stream.pointee.lastSubscription = previous }
             unsafe forget(listener, stream)
             return true
         }
