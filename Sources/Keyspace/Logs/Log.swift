@@ -126,6 +126,16 @@ struct LogState: BitwiseCopyable {
         state.firstPage == state.tailPage ? 0 : max(0, bytes + 16 * count - tailBytes)
     }
 
+    /// A copy of the head that keeps entries of any age.
+    public var withoutAgeLimit: [UInt8] {
+        var (head, changed) = (unsafe Array(value), state)
+        changed.retention.ageMs = 0
+        unsafe head.withUnsafeMutableBytes {
+            unsafe $0.storeBytes(of: changed, toByteOffset: Self.stateAt, as: LogState.self)
+        }
+        return head
+    }
+
     var noteAt: Int { Self.fixedBytes + length(at: 2) }
     var tailAt: Int { noteAt + length(at: 4) }
     var tailBytes: Int { Int(unsafe value.loadUnaligned(fromByteOffset: 8, as: UInt32.self)) }

@@ -116,10 +116,10 @@ final class UnpackedBackup {
                 label != nil && table >= ReservedTable.count
                 && map.isSpread(info.space, table: name)
             guard isFirst || isSpread else { continue }
-            func emit(_ record: Record) throws(LoadFailure) {
-                try visit(
-                    info.space, name,
-                    Store.entry(of: record, tables, loading.owners, loading.contentTypes).value)
+            func emit(_ record: Record, as value: [UInt8]? = nil) throws(LoadFailure) {
+                let bytes = Store.entry(of: record, tables, loading.owners, loading.contentTypes)
+                    .value
+                try visit(info.space, name, value.map { Self.record(bytes, with: $0) } ?? bytes)
             }
             try each(table, []) { record throws(LoadFailure) in
                 if isSpread,
@@ -131,19 +131,27 @@ final class UnpackedBackup {
                 guard record.kind == .log, let parts = Log(record).parts else {
                     return try emit(record)
                 }
-                func emitParts(_ kind: LogParts.Kind) throws(LoadFailure) {
-                    try each(
-                        ReservedTable.logs, unsafe parts.withKey(kind) { unsafe Array($0) }, emit)
-                }
                 // The anchor tells a node where the pages belong. But from then on it trims the log
-                // by age, and would skip pages that have not arrived.
+                // by age, and would skip pages that have not arrived. So that limit comes last.
                 let isTrimmed = Log(record).retention.ageMs > 0
-                try emit(record)
-                for kind in isTrimmed
-                    ? [LogParts.Kind.page, .side, .anchor] : [.anchor, .page, .side]
-                {
-                    try emitParts(kind)
+                try emit(record, as: isTrimmed ? Log(record).withoutAgeLimit : nil)
+                for kind in [LogParts.Kind.anchor, .page, .side] {
+                    let prefix = unsafe parts.withKey(kind) { unsafe Array($0) }
+                    try each(ReservedTable.logs, prefix) { part throws(LoadFailure) in
+                        try emit(part)
+                    }
                 }
+                if isTrimmed { try emit(record) }
+            }
+        }
+    }
+
+    private static func record(_ bytes: [UInt8], with value: [UInt8]) -> [UInt8] {
+        unsafe bytes.withUnsafeBytes { bytes in
+            unsafe value.withUnsafeBytes { value in
+                var record = unsafe JournalRecord(travelled: bytes)!
+                unsafe record.value = value
+                return record.travelling
             }
         }
     }
