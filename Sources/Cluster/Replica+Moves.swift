@@ -261,6 +261,7 @@ extension Replica {
 
     mutating func finishGain(_ head: CopyHead, _ records: inout some Records) {
         guard coversGain(head), let gain = spread?.gain, gain.stage == .copying else {
+            noteLeftovers()
             return failGain()
         }
         for (origin, start) in gain.starts.sorted(by: { $0.key < $1.key })

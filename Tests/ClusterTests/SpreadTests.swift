@@ -87,6 +87,10 @@ private struct MergedKeys: Records {
         #expect(try SpreadTrial.run(seed: 29023).otherCopies > 0)
     }
 
+    @Test func `a copy that fails at its end leaves no record behind`() throws {
+        #expect(try SpreadTrial.run(seed: 80553).gains > 0)
+    }
+
     @Test func `a member is sent only its part, and one with another map takes that for a gap`()
         throws
     {
