@@ -4,7 +4,7 @@ import Glibc
 /// standard and shares no code with the server's codec, so that it detects the server's mistakes.
 ///
 /// An event that arrives in one piece is parsed in place. A split event is collected in a buffer
-/// that is freed once the event is complete, so an idle stream holds no memory.
+/// that is freed when the next event begins.
 @safe struct EventStreamReader {
     /// Twice the largest value that is ever written. A longer event is a violation.
     static let eventBytesMax = 128 << 20
@@ -54,6 +54,7 @@ import Glibc
             }
         }
         if keptCount == 0 {
+            if keptCapacity > 0 { reset() }
             lineStart = 0
             if let end = unsafe eventEnd(bytes, count) {
                 return unsafe understand(bytes, end, consumed: end)
@@ -81,7 +82,8 @@ import Glibc
             return unsafe Step(kind: .violation, consumed: 0)
         }
         if keptCount + count > keptCapacity {
-            keptCapacity = max(keptCapacity * 2, keptCount + count, 1024)
+            // No minimum: each of a million streams may wait with a `retry:` line in here.
+            keptCapacity = max(keptCapacity * 2, keptCount + count)
             unsafe kept = unsafe realloc(kept, keptCapacity)?.assumingMemoryBound(to: UInt8.self)
         }
         guard let memory = unsafe kept else { fatalError("no memory for an event in parts") }

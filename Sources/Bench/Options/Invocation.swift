@@ -115,6 +115,7 @@ enum Invocation {
             if !given.contains("keys") { settings.keys = min(100, settings.listeners) }
             // One connection gives the writes an order, so that a state tells which ones it covers.
             if !given.contains("connections") { settings.connections = 1 }
+            if !given.contains("pipeline") { settings.pipeline = Settings.dropsPipeline }
             if !given.contains("drain") { settings.drainMs = settings.outageMs + 5_000 }
             if settings.rate == nil { settings.rate = 300 }
             settings.size = max(settings.size, Stamp.byteCount)

@@ -9,6 +9,9 @@ struct Settings: Sendable {
     }
     enum Body: String, CaseIterable, Sendable { case json, raw }
 
+    /// `drops` writes on one connection, which must keep its rate although replies are slow.
+    static let dropsPipeline = 32
+
     var command = Command.get
     var host = "127.0.0.1"
     var port: UInt16 = 6660

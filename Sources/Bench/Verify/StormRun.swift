@@ -38,6 +38,7 @@ struct StormRun {
             let readyMs = try node.start()
             let readyNs = Clock.monotonicNs()
             report.add("restart", readyMs, .ms, "from the node's start until /ready")
+            let before = ServerFigures.read(pid: Int(node.pid), cgroup: nil)
             try readAsOthers(settings, peer, maker, &report) {
                 unsafe control.pointee.stormNs.store(readyNs, ordering: .releasing)
                 let leastNs = Clock.monotonicNs() + Self.othersNsMin
@@ -47,6 +48,10 @@ struct StormRun {
                     progress.show("live again", listeners.progress, of: settings.listeners, "")
                     usleep(PushRun.pollUs)
                 }
+            }
+            let after = ServerFigures.read(pid: Int(node.pid), cgroup: nil)
+            if let used = Self.cpuMs(after), let usedBefore = Self.cpuMs(before) {
+                report.add("server.cpu_time", used - usedBefore, .ms, "during the storm")
             }
         } catch {
             failure = error
@@ -65,6 +70,11 @@ struct StormRun {
         }
         report.addStreams(heard, asked: settings.listeners)
         return report
+    }
+
+    private static func cpuMs(_ figures: ServerFigures) -> Double? {
+        guard let userNs = figures.userNs, let systemNs = figures.systemNs else { return nil }
+        return Double(userNs + systemNs) / 1e6
     }
 
     /// Reads keys at a steady rate while `storm` runs, on connections that were made before it.

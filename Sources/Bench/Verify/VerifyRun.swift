@@ -337,6 +337,7 @@ struct VerifyRun {
         words.listeners = listeners
         words.keys = max(listeners / 10, 1)
         words.connections = 1
+        words.pipeline = Settings.dropsPipeline
         words.warmupMs = 0
         words.durationMs = min(words.durationMs, Self.dropsMsMax)
         words.drainMs = max(words.drainMs, words.outageMs + 5_000)
