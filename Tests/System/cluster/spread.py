@@ -54,7 +54,7 @@ class Mover:
         self.before = map_of(self.nodes[0])["groups"]
         former, self.emptied = self.emptied, dice.choice(holders(self.nodes, "queue"))
         if former:
-            self.weigh(former, 100)
+            self.weigh(former, 1)
         self.weigh(self.emptied, 0)
 
     def weigh(self, node, weight):
