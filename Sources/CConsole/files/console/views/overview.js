@@ -1,7 +1,7 @@
 // The admin sees how the node is doing. Everybody else sees their own space.
 import { every, follow, get } from '../api.js'
 import { arrange, button, command, figure, h, headline, lineChart, rowHead, say, section } from '../parts.js'
-import { hidden, listTables, nodeTrouble, onPulse, pulse } from '../pulse.js'
+import { hidden, listTables, nodeTrouble, onPulse, ownMap, pulse } from '../pulse.js'
 import { ownSpace } from '../records.js'
 import { describe } from '../value.js'
 import { bytes, clock, duration, now, number } from '../words.js'
@@ -40,7 +40,7 @@ function showNode(place, { signal }) {
     if (isHidden) return
     const minute = (label, name, latest = samples.at(-1)?.[name]) => figure(label, latest === undefined ? '–' : number(latest),
       lineChart(`${label}, last minute`, samples.slice(-60).map((sample) => sample[name]), 60))
-    figures.replaceChildren(minute('Listening now', 'listeners', metrics.streams.open), minute('Keys', 'keys', metrics.key_count),
+    figures.replaceChildren(minute('Listening now', 'listeners', metrics.streams.open), minute(ownMap() ? 'Keys on this node' : 'Keys', 'keys', metrics.key_count),
       minute('Requests a second', 'requests'),
       figure('A change is heard after', metrics.streams.events ? `${number(metrics.push_ms.p50)} ms` : '–',
         h('small', metrics.streams.events ? `99 of 100 within ${number(metrics.push_ms.p99)} ms` : 'No change was sent yet')))
