@@ -29,7 +29,7 @@ PROXIES = {
 
 def all_pages(top):
     """Generated pages have no commands of their own."""
-    generated = {"docs/reference/http.md", "docs/reference/options.md", "docs/reference/commands.md"}
+    generated = {f"docs/reference/{name}.md" for name in ("http", "options", "commands", "counts")}
     found = ["README.md", *sorted(os.path.relpath(p, top) for p in glob.glob(f"{top}/docs/*/*.md"))]
     return [name for name in found if name not in generated]
 
