@@ -20,7 +20,7 @@ extension Shard {
     /// `ticket` is called only if the outcome comes later: from another shard or node, after a transaction that has
     /// locked the key, once there is memory for the reply, or once the write is durable. `line` is the
     /// connection of a client that may send conditions.
-    @inline(__always)
+    @inline(always)
     mutating func submit(
         _ work: TableWork, from line: Line? = nil, mayPass: Bool = true,
         ticket: (inout Shard) -> UInt64
