@@ -1,6 +1,6 @@
 """Six nodes with three copies of each key: the moves that go on during a round, and what the groups' homes promise."""
 import signal
-from contextlib import closing
+from contextlib import closing, suppress
 
 from cluster.nodes import ADMIN, Redis, eventually, together
 from cluster.promises import is_down, log_in, same
@@ -58,7 +58,11 @@ class Mover:
         self.weigh(self.emptied, 0)
 
     def weigh(self, node, weight):
-        eventually(lambda: self.nodes[0].redis("CLUSTER", "RESHARD", node.name, weight), "RESHARD is refused")
+        def is_taken():
+            # A node that has just started may not hear the others yet.
+            with suppress(Refusal):
+                return self.nodes[0].redis("CLUSTER", "RESHARD", node.name, weight)
+        eventually(is_taken, "RESHARD is refused")
 
     def finish(self):
         # A node with a new disk is a new member, with the usual weight.
