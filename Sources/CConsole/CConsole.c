@@ -175,6 +175,12 @@ static const unsigned char files_md[] = {
 static const unsigned char logs_md[] = {
 #embed "../../docs/reference/logs.md"
 };
+static const unsigned char spread_md[] = {
+#embed "../../docs/guides/spread.md"
+};
+static const unsigned char spread_redis_md[] = {
+#embed "../../docs/reference/spread-redis.md"
+};
 static const unsigned char chat_md[] = {
 #embed "../../docs/guides/chat.md"
 };
@@ -292,6 +298,9 @@ static const unsigned char dependencies_md[] = {
 static const unsigned char vps_md[] = {
 #embed "../../docs/guides/vps.md"
 };
+static const unsigned char counts_md[] = {
+#embed "../../docs/reference/counts.md"
+};
 static const unsigned char bench_md[] = {
 #embed "../../docs/reference/bench.md"
 };
@@ -362,6 +371,8 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/hooks.md", MARKDOWN, hooks_md),
     FILE("/assets/docs/files.md", MARKDOWN, files_md),
     FILE("/assets/docs/logs.md", MARKDOWN, logs_md),
+    FILE("/assets/docs/spread.md", MARKDOWN, spread_md),
+    FILE("/assets/docs/spread-redis.md", MARKDOWN, spread_redis_md),
     FILE("/assets/docs/chat.md", MARKDOWN, chat_md),
     FILE("/assets/docs/presence.md", MARKDOWN, presence_md),
     FILE("/assets/docs/replace-polling.md", MARKDOWN, replace_polling_md),
@@ -401,6 +412,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/performance.md", MARKDOWN, performance_md),
     FILE("/assets/docs/dependencies.md", MARKDOWN, dependencies_md),
     FILE("/assets/docs/vps.md", MARKDOWN, vps_md),
+    FILE("/assets/docs/counts.md", MARKDOWN, counts_md),
     FILE("/assets/docs/bench.md", MARKDOWN, bench_md),
 };
 

@@ -17,6 +17,18 @@ public enum Flaw: String, CaseIterable, Sendable {
     case mergedByArrival = "merged-by-arrival"
     /// A node assumes that all members could apply its splices.
     case spliceUnconfirmed = "splice-unconfirmed"
+    /// A batch that omits entries of this node's groups moves the cursor.
+    case maskUnchecked = "mask-unchecked"
+    /// A gainer takes a copy from a holder that lacks changes which the gainer has skipped.
+    case gainWithoutCover = "gain-without-cover"
+    /// A gainer reports a group as whole before its copy is on the disk.
+    case readyBeforeSync = "ready-before-sync"
+    /// A gainer keeps the old records that it has of a group.
+    case leftoversKept = "leftovers-kept"
+    /// The horizon moves while a group is copied.
+    case tombstonesDropInCopy = "tombstones-drop-in-copy"
+    /// A node sweeps records that it may be the only one to have.
+    case sweptAboveHorizon = "swept-above-horizon"
     /// A strong write is acknowledged when it is proposed, not when a majority has it.
     case answeredEarly = "answered-early"
     /// A strong read is answered from this node's own state.
@@ -28,6 +40,8 @@ public enum Flaw: String, CaseIterable, Sendable {
     /// A subject is trimmed up to the messages that all members have applied, even if they have not
     /// synced them.
     case trimmedUnsynced = "trimmed-unsynced"
+    /// A passed write that got no answer goes to the next holder.
+    case writePassedTwice = "write-passed-twice"
     /// A node becomes the home without a majority.
     case minorityDecides = "minority-decides"
     /// A node becomes the home while the lease of a silent one still lasts.
@@ -38,4 +52,10 @@ public enum Flaw: String, CaseIterable, Sendable {
     case formerStampsIgnored = "former-stamps-ignored"
     /// A receipt confirms a write although the others have gone on without it.
     case overtakenIgnored = "overtaken-ignored"
+    /// A feed changes its source, and its subscribers get no `reset`.
+    case feedGapSilent = "feed-gap-silent"
+    /// A grant counts although it was given under another map.
+    case homeByOldMap = "home-by-old-map"
+    /// A node drafts a strong request of a group that it held under an earlier map.
+    case draftsByOldMap = "drafts-by-old-map"
 }

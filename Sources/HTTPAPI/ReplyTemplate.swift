@@ -1,6 +1,6 @@
 public import Wire
 
-/// The head of a 200 reply with JSON on a connection that stays open, up to the value of
+/// The head of a successful reply with JSON on a connection that stays open, up to the value of
 /// Content-Length.
 public struct ReplyTemplate {
     @usableFromInline var text: InlineArray<128, UInt8>
@@ -9,14 +9,14 @@ public struct ReplyTemplate {
     @usableFromInline var length = -1
     @usableFromInline var countWithLength = 0
 
-    public init(date: HTTPDate) {
+    public init(_ status: HTTPStatus, date: HTTPDate) {
         text = InlineArray(repeating: 0)
         count = 0
         var span = text.mutableSpan
         count = unsafe span.withUnsafeMutableBufferPointer { place in
             var writer = unsafe ByteWriter(
                 place.baseAddress.unsafelyUnwrapped, capacity: place.count)
-            HTTPReplyHead.start(.ok, keepAlive: true, date: date, into: &writer)
+            HTTPReplyHead.start(status, keepAlive: true, date: date, into: &writer)
             HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
             HTTPReplyHead.begin("Content-Length", into: &writer)
             return writer.count
@@ -33,13 +33,11 @@ public struct ReplyTemplate {
         return countWithLength
     }
 
-    /// Copies the head that `prepare` made.
+    /// Copies the head that `prepare` made. Mutating, so that the template is not copied first.
     @inlinable @unsafe @inline(__always)
-    public func copyPrepared(to place: UnsafeMutableRawPointer) {
-        unsafe text.span.withUnsafeBufferPointer { source in
-            unsafe place.copyMemory(
-                from: source.baseAddress.unsafelyUnwrapped, byteCount: countWithLength)
-        }
+    public mutating func copyPrepared(to place: UnsafeMutableRawPointer) {
+        let count = countWithLength
+        unsafe withUnsafePointer(to: &text) { unsafe place.copyMemory(from: $0, byteCount: count) }
     }
 
     @inline(never)

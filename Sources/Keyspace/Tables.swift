@@ -40,6 +40,8 @@ public struct TableInfo: Sendable {
     public var rules: TableRules
     public var own = OwnRules()
     public var consistency = TableConsistency.inherited
+    /// The operator's rule `spread`. It takes effect when the cluster's map has it.
+    public var spread: Bool?
     /// Set by an operator's `PUT /{t}`: such a table exists even with no record in it.
     public var isConfigured = false
     /// The table has no records and exists only because of subscriptions. Its number may be reused
@@ -70,7 +72,7 @@ public struct Tables: ~Copyable {
     public var changesSeen = 0
     /// The rules of tables that have none of their own.
     public var inherited: TableRules
-    private var names: Names
+    @usableFromInline var names: Names
     private var infos: UnsafeMutablePointer<TableInfo>
     private var capacity = 16
 
@@ -146,6 +148,7 @@ public struct Tables: ~Copyable {
     }
 
     /// A table's name; valid until the next table is added.
+    @inlinable @inline(__always)
     public func name(_ number: TableNumber) -> UnsafeRawBufferPointer? {
         guard let spelled = unsafe names.name(number), spelled.count > 8 else { return nil }
         return unsafe UnsafeRawBufferPointer(rebasing: spelled[8...])

@@ -9,6 +9,12 @@ public import Synchronization
 ///
 /// A standalone node has an empty exchange: each shard checks only one flag per turn.
 @safe public final class ClusterExchange: @unchecked Sendable {
+    public enum FlowNews: Sendable {
+        case packets([FlowPacket], from: Origin)
+        /// See `FlowLinks.Output.broke`.
+        case broke(Origin, generation: UInt64)
+    }
+
     public enum ForShard: Sendable {
         /// Start to replicate changes, with stamps of this origin that are greater than `after`.
         /// `isNew`: the first full copy has not arrived yet, so clients must wait.
@@ -40,10 +46,15 @@ public import Synchronization
         case home(hasMajority: Bool, after: Stamp)
         /// Why writes are held up; nil: they are not. It overtakes the other parcels.
         case block(WriteBlock?)
+        /// What `home` and `block` are for the homes of groups.
+        case groupHomes(GroupSet, after: Stamp)
+        case groupBlocks(slow: GroupSet, refused: GroupSet)
         /// There is work for the hooks. Sent to shard 0, by any thread. It overtakes the other parcels.
         case hooks
-        /// See `WriteLease.Output.overtaken`.
-        case overtaken
+        /// It overtakes the other parcels.
+        case flows(FlowNews)
+        /// See `WriteLease.Output.overtaken`. nil stands for the home of the tables that are not spread.
+        case overtaken(GroupSet?)
         /// A member was last heard at this time of day, or is heard again.
         case silent(Origin, sinceMs: Int64)
         case returned(Origin, atMs: Int64)
@@ -63,6 +74,12 @@ public import Synchronization
         case findRecords(TableNumber, number: UInt64, asker: Int)
         /// A member has joined, left, died or returned.
         case topology
+        /// The map has changed, or who is alive under it.
+        case placement(Share?)
+        /// The shard answers `foundEmpty` if no node has a record of this table. Sent to shard 0.
+        case checkEmpty(table: [UInt8])
+        /// An audit found this record to differ here, with the stamp `seen`.
+        case mend(Entry, seen: Stamp, drops: Bool)
         /// The node is a single node again. Nothing waits for the cluster any longer.
         case alone
     }
@@ -73,13 +90,22 @@ public import Synchronization
         /// Everything up to this stamp is on the disk, and was sent.
         case synced(number: UInt64, Stamp)
         case walked(number: UInt64, [Entry], isEnd: Bool)
+        /// A slice of a sweep is done. `isClean`: it has left no record of the swept groups.
+        case swept(number: UInt64, isClean: Bool, isEnd: Bool)
+        /// The shard is at its memory limit while the node gains groups.
+        case noRoom
+        /// `CLUSTER RESHARD`, with the members' new weights.
+        case reshard([Origin: Int])
+        case foundEmpty(table: [UInt8])
         /// `POST /cluster/join`.
         case asked(JoinCall, body: [UInt8])
         case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
         case message(TopicMessage)
+        case flows([FlowPacket], to: Origin, generation: UInt64)
         case passed(number: UInt64)
         case failed(number: UInt64)
         case wantHome(anew: Bool)
+        case wantGroupHome(Int, anew: Bool)
         case disk(shard: Int, isFull: Bool)
         case wantReceipts(ReceiptWait)
         case askPeers(PeerQuery)
@@ -88,6 +114,7 @@ public import Synchronization
         case forget(Origin)
         /// These members are gone for good, and the remaining ones are not a majority.
         case regroup(without: [Origin])
+        case audit
         case wantRound(shard: Int)
         case drafted(number: UInt64, shard: Int, [Entry])
         case stop
@@ -105,6 +132,8 @@ public import Synchronization
     /// The end of the lease under which the shards may run read-modify-write commands (see `WriteLease`),
     /// by the monotonic clock.
     public let homeUntilMs = Atomic<UInt64>(0)
+    private let groupHomesUntilMs = UnsafeMutablePointer<Atomic<UInt64>>.allocate(
+        capacity: Slot.groups)
     /// `ClusterClock.offsetMs`.
     public let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
     /// This node's writes that lost to those of a member which was out of reach.
@@ -133,20 +162,39 @@ public import Synchronization
 
     public init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
         unsafe newestStamp.initialize(to: Atomic(0))
+        for group in 0..<Slot.groups {
+            unsafe (groupHomesUntilMs + group).initialize(to: Atomic(0))
+        }
         self.shardWakers = shardWakers
         startsNew = cluster?.isNew ?? false
         startsAs = cluster?.origin ?? 0
-        view = Guarded(
-            cluster.map { _ in ClusterView(waitsFor: "it has not heard of the other members yet") })
+        var first = cluster.map { _ in
+            ClusterView(waitsFor: "it has not heard of the other members yet")
+        }
+        first?.share = cluster?.holdings.map { Share($0.map, me: cluster?.origin ?? 0, living: []) }
+        view = Guarded(first)
         shards = shardWakers.map { _ in Guarded([]) }
         unsafe hasParcels = .allocate(capacity: shardWakers.count)
         for shard in shardWakers.indices {
             unsafe (hasParcels + shard).initialize(to: Atomic(false))
         }
         waker = try Waker.make()
+        if let share = first?.share { sendAll(.placement(share)) }
     }
 
+    /// Whether some member has not announced that it can work with a map.
+    public var mayHaveOldMembers: Bool { view.withLock { $0?.mayHaveOldMembers ?? false } }
+
     public var shardCount: Int { shardWakers.count }
+
+    /// What `homeUntilMs` is for the home of a group.
+    public func groupHomeUntilMs(of group: Int) -> UInt64 {
+        unsafe groupHomesUntilMs[group].load(ordering: .acquiring)
+    }
+
+    func lendHome(of group: Int, untilMs: UInt64) {
+        unsafe groupHomesUntilMs[group].store(untilMs, ordering: .releasing)
+    }
 
     // MARK: The thread's life
 
@@ -207,6 +255,13 @@ public import Synchronization
         }
     }
 
+    /// Gives each shard the packets of its flows.
+    public func deliver(_ packets: [FlowPacket], from peer: Origin) {
+        for (shard, own) in Dictionary(grouping: packets, by: { Int($0.shard) % shardCount }) {
+            send(.flows(.packets(own, from: peer)), to: shard)
+        }
+    }
+
     public func sendAll(_ parcel: ForShard) {
         for shard in shardWakers.indices { send(parcel, to: shard) }
     }
@@ -261,6 +316,15 @@ public struct ClusterWalk: Sendable {
     public var number: UInt64
     public var after: Stamp
     public var origin: Origin?
+    public var scope = Scope.all
+
+    public enum Scope: Sendable {
+        case all
+        /// The records of spread tables in these groups, and perhaps those of the other tables.
+        case copy(GroupSet, withUnspread: Bool, Placement)
+        /// The records of spread tables in these groups are removed, unless they are newer.
+        case sweep(GroupSet, upTo: Stamp)
+    }
 }
 
 /// The cluster as `/membership`, `/ready` and the metrics show it.
@@ -278,6 +342,8 @@ public struct ClusterView: Sendable {
     }
 
     public var nodes: [Node] = []
+    /// nil: every node holds every record.
+    public var share: Share?
     /// This node has caught up with the other members.
     public var isCaughtUp = false
     /// The reason why the node has not caught up yet.
@@ -285,6 +351,11 @@ public struct ClusterView: Sendable {
     /// Why the node should get no clients, whether it has caught up or not.
     public var trouble: StaticString?
     public var isClockFar = false
+    var mayHaveOldMembers = false
+    /// The engines have agreed on nothing for some seconds.
+    public var isLogStalled = false
+    /// The bytes of the copies by which this node has gained groups.
+    public var movedBytes: UInt64 = 0
     /// How many members report that they are not well.
     public var behindCount = 0
     public var lostWrites: UInt64 = 0
@@ -293,6 +364,7 @@ public struct ClusterView: Sendable {
     /// How many local changes the engine has not stored yet.
     public var unstored = 0
     public var appends = AppendMetrics()
+    public var audits = AuditCounts()
     public var merged: UInt64 = 0
     public var sent: UInt64 = 0
     public var sentBytes: UInt64 = 0

@@ -17,12 +17,16 @@ extension ClusterThread {
             isConnected = false
             beginDoubt()
         case .message(let subject, let payload, let replyTo):
-            if subject.hasPrefix("l.") {
+            if subject.hasPrefix("l.") || subject.hasPrefix("m.") {
                 receiveLive(payload)
+            } else if subject.hasPrefix("f.") {
+                receiveFlows(payload)
             } else if subject.hasPrefix("h.") {
                 receiveMessage(payload)
             } else if subject.hasPrefix("c.") {
                 deliver(payload)
+            } else if subject.hasPrefix("a.") {
+                receiveAudit(payload)
             } else if subject.hasPrefix("n.") {
                 if let replyTo { receiveRequest(payload, replyTo) }
             } else {
@@ -70,7 +74,8 @@ extension ClusterThread {
         noteAlive(batch.origin)
         heard[batch.origin] = (wallMs, batch.complete)
         unread.remove(batch.origin)
-        if !isCrowded, !holdsBack(batch) { replica!.receiveLive(batch, &journal) }
+        guard !isCrowded, !holdsBack(batch) else { return }
+        taking(from: batch.origin) { replica!.receiveLive(batch, &journal) }
     }
 
     private func appended(_ what: Asked?, _ result: Appended) {
@@ -107,9 +112,11 @@ extension ClusterThread {
             } else if origin != journal.next.origin,
                 let end = batches.firstIndex(where: { isFarAhead($0.batch) })
             {
-                return replica!.read(Array(batches[..<end]), of: origin, at: nowMs, &journal)
+                return taking(from: origin) {
+                    replica!.read(Array(batches[..<end]), of: origin, at: nowMs, &journal)
+                }
             }
-            replica!.read(batches, of: origin, at: nowMs, &journal)
+            taking(from: origin) { replica!.read(batches, of: origin, at: nowMs, &journal) }
             if !isWhole, let last = messages.last { readChain(of: origin, after: last.sequence) }
         case .members: haveRead(messages.last, isWhole: isWhole)
         case .proposals: haveRead(proposals: messages, isWhole: isWhole)
@@ -148,6 +155,7 @@ extension ClusterThread {
         for output in outputs {
             switch output {
             case .publish(let batch): link?.publish("l.\(batch.origin)", batch.packed)
+            case .send(let batch, let member): link?.publish("m.\(member)", batch.packed)
             case .append(let batch, let expected):
                 link?.append(
                     "e.\(batch.origin)", batch.packed, expecting: expected,

@@ -2,6 +2,7 @@ import Cluster
 import Engine
 import Keyspace
 import Machine
+import Options
 import Synchronization
 
 /// Who belongs to the cluster, and who may join it.
@@ -9,6 +10,8 @@ import Synchronization
 /// The members are one document in the engine's log. It is changed only with the sequence of its
 /// last state, so two nodes that join at the same moment never get the same number.
 extension ClusterThread {
+    /// The strong log gets a message every second while its engines have a majority.
+    private static let stalledMs: Int64 = 5000
     private static let hellosMax = 64
     private static let helloMs: Int64 = 30_000
     /// How long a new member waits for its replicas. A dead member can block them for ever.
@@ -107,12 +110,22 @@ extension ClusterThread {
         guard regrouping == nil, !journal.next.isRegrouping else {
             return answer(request, .wait("the members regroup after CLUSTER FORGET with FORCE"))
         }
+        guard request.knowsMaps || !needsMap(members: others.count + 2) else {
+            return answer(request, .refused("the cluster spreads its records: update this node"))
+        }
         var membership = journal.next.membership
         // Remove a dead engine before the new one joins. If both counted and the new one failed,
         // the group could lose its majority for good.
         let former = membership.members.first { $0.address == request.member.address }
         if let former, members.isAlive(former.origin, at: nowMs) {
             return answer(request, .wait("a living member has the address \(former.address)"))
+        }
+        if let former, replica?.map?.isLastHolder(former.origin, among: membership.origins) == true
+        {
+            let why =
+                "the member at \(former.address) has the last copy of some records: start it with its "
+                + "own --dir, or send CLUSTER FORGET \(former.nodeID) FORCE to give them up"
+            return answer(request, .refused(why))
         }
         let alive = membership.members.filter { members.isAlive($0.origin, at: nowMs) }
         if supervisor != nil, !alive.allSatisfy({ request.met.contains($0.engineAddress) }) {
@@ -242,6 +255,7 @@ extension ClusterThread {
             members.remove(origin)
             alive.remove(origin)
             receipts[origin] = nil
+            moves.forget(origin)
             log.info("member", ("origin", Int(origin)), ("status", "removed"))
         }
         supervisor?.change(routes: routes)
@@ -343,9 +357,15 @@ extension ClusterThread {
         view.unstored = replica?.outbox.count ?? 0
         view.merged = journal.mergedCount
         view.appends = appends
+        view.audits = audits.counts
         view.sent = sentCount
         view.sentBytes = sentBytes
         view.arrivals = arrivalCount
+        publishShare()
+        view.share = moves.share
+        view.movedBytes = moves.copiedBytes
+        view.mayHaveOldMembers = mayHaveOldMembers
+        view.isLogStalled = nowMs - max(startedMs, strong.lastMessageMs) > Self.stalledMs
         let before = exchange.view.withLock { $0?.nodes ?? [] }
         exchange.view.withLock { $0 = view }
         if !before.elementsEqual(

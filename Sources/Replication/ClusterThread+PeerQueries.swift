@@ -12,6 +12,8 @@ public struct PeerQuery: Sendable {
         case subscribers(table: [UInt8], key: [UInt8])
         /// Succeeds if every member has these versions on its disk.
         case versions([Entry])
+        /// Waits until the map has this rule `spread` for a shared table.
+        case spread(table: [UInt8], Bool)
         /// Lists the connections of one member or of all that live, or closes one.
         case connections(of: Origin?, closing: String?)
     }
@@ -80,17 +82,22 @@ extension ClusterThread {
                     return replica?.has(latest, before: query.marks[origin]) == true
                 }
                 result = hasAll ? 0 : nil
+            case .spread(let table, let rule):
+                question = .askEnd(id: id)
+                result = replica?.map?.isSpread(.shared, table: table) ?? rule == rule ? 0 : nil
             case .subscribers(let table, let key):
                 question = .askSubscribers(id: id, table: table, key: key)
                 silent = living.filter { query.counts[$0] == nil }
                 let isOver = silent.isEmpty || isLate
                 result = isOver ? query.counts.values.reduce(0, +) : nil
             case .versions(let versions):
-                question = .askVersions(id: id, versions)
-                silent = others.filter { query.counts[$0] == nil }
+                let map = replica?.map?.number ?? 0
+                question = .askVersions(id: id, versions, map: map)
+                silent = keepers(of: versions).filter { query.counts[$0] == nil }
                 isLate =
                     nowMs - query.beganMs >= PeerQuery.versionsTimeoutMs
                     || !responsive.isSuperset(of: silent)
+                    || replica?.confirmsSplices(underMap: map) == false
                 result = silent.isEmpty ? 0 : nil
             case .connections(let member, let closing):
                 question = .askConnections(id: id, closing: closing)
@@ -114,6 +121,17 @@ extension ClusterThread {
                 for origin in silent { send(question, to: origin) }
             }
         }
+    }
+
+    /// The other members that keep any of these records.
+    private func keepers(of entries: [Entry]) -> [Origin] {
+        guard let map = replica?.map else { return others }
+        var groups: GroupSet = []
+        for entry in entries {
+            guard let group = map.group(of: entry) else { return others }
+            groups.insert(group: group)
+        }
+        return others.filter { origin in groups.contains { map.groups[$0].roles[origin] != nil } }
     }
 
     func sendEnd(_ id: UInt64, to asker: Origin) {

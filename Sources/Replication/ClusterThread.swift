@@ -3,6 +3,7 @@ import Engine
 import Glibc
 import Keyspace
 import Machine
+import Options
 import Synchronization
 
 /// What the cluster's thread is given before it starts.
@@ -18,8 +19,10 @@ struct ClusterSettings: Sendable {
     var signingKey: [UInt8]
     /// The options that a joining node adopts.
     var rules: @Sendable () -> [String]
-    /// `--minority-writes`, which CONFIG SET can change.
-    var takesMinorityWrites: @Sendable () -> Bool
+    /// The node's options, with the changes of CONFIG SET.
+    var options: @Sendable () -> Configuration
+    /// The tables whose rule `spread` is not the default.
+    var spreadExceptions: @Sendable () -> Set<[UInt8]>
     /// A member that is silent for this long is considered dead.
     var silenceMaxMs: Int64 = 1500
     var heartbeatMs: Int64
@@ -33,8 +36,8 @@ struct ClusterSettings: Sendable {
 
 /// The extra thread of a cluster node. It owns the replica, the engine and the engine link.
 ///
-/// It sends the shards' changes to other nodes and passes remote changes to the shards. Client
-/// requests do not pass through it.
+/// It sends the shards' changes to other nodes and passes remote changes to the shards. Only
+/// requests for keys that this node does not hold pass through it.
 final class ClusterThread {
     var settings: ClusterSettings
     let exchange: ClusterExchange
@@ -113,6 +116,11 @@ final class ClusterThread {
 
     // The state of the home protocol and of acknowledgements.
     var home = WriteLease(0, silenceMs: 0, firstTicket: 0, at: 0)
+    var groupHomes = GroupHomes(0, silenceMs: 0, firstTicket: 0)
+    /// The barriers that wait for writes of tables that have begun to be spread, and for requests of
+    /// groups that this node leaves.
+    var drainingCount = 0
+    var leavingCount = 0
     var takesMinorityWrites = false
     var relayingSinceMs: Int64?
     /// The members whose last changes this node has not seen since its start.
@@ -133,6 +141,8 @@ final class ClusterThread {
     var queries: [UInt64: PeerQuery] = [:]
 
     var strong = StrongLog()
+    var flows = FlowLinks(0, silenceMs: 0, firstNumber: 0)
+    var moves = Moves()
 
     // Changes of membership.
     var regrouping: Regrouping?
@@ -157,6 +167,7 @@ final class ClusterThread {
     var sentCount: UInt64 = 0
     var sentBytes: UInt64 = 0
     var appends = AppendMetrics()
+    var audits = Auditing()
     /// During shutdown, the deadline for the last changes to reach the engine.
     private var endMs: Int64?
 
@@ -177,13 +188,14 @@ final class ClusterThread {
         self.keys = keys
         journal = ReplicaJournal(file ?? ClusterFile(), shards: exchange.shardCount)
         members = Cluster.Members(file?.origin ?? 0, silenceMaxMs: settings.silenceMaxMs)
+        moves.share = exchange.view.withLock { $0?.share }
     }
 
     /// Serves until `stop`. True: the node has become a single node, and needs a fresh object.
     func run() -> Bool {
         readClocks()
         startedMs = nowMs
-        takesMinorityWrites = settings.takesMinorityWrites()
+        takesMinorityWrites = settings.options().minorityWrites
         health.block = .starting
         if journal.next.origin > 0 { beginRollCall() }
         while !hasEnded, !admissions.isOver {
@@ -233,6 +245,9 @@ final class ClusterThread {
         home = WriteLease(
             file.origin, silenceMs: settings.silenceMaxMs,
             firstTicket: UInt64(max(0, wallMs)) << 10, at: nowMs)
+        groupHomes = GroupHomes(
+            file.origin, silenceMs: settings.silenceMaxMs, firstTicket: UInt64(max(0, wallMs)) << 10
+        )
         isClosed = file.isNew
         if file.isNew { awaitsReplicasUntilMs = nowMs + Self.replicasPatienceMs }
         enter()
@@ -243,6 +258,7 @@ final class ClusterThread {
         let file = journal.next
         guard beginEpoch() else { return }
         beginStrong()
+        beginFlows()
         members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)
         for origin in file.membership.origins { members.add(origin, at: nil) }
         unread = Set(others)
@@ -272,6 +288,7 @@ final class ClusterThread {
         replica?.heartbeatMs = settings.heartbeatMs
         covered = nil
         syncing = nil
+        copying = nil
         isRepeatDue = found.repeats
         return true
     }
@@ -299,10 +316,13 @@ final class ClusterThread {
             let file = journal.next
             let link = try makeLink(file)
             link.subscribe("l.*")
+            link.subscribe("m.\(file.origin)")
             link.subscribe("c.*")
             link.subscribe("n.\(file.origin)")
             link.subscribe("h.\(file.origin)")
+            link.subscribe("f.\(file.origin)")
             link.subscribe("r.*")
+            link.subscribe("a.\(file.origin)")
             inbox = link.newInbox()
             self.link = link
         } catch {
@@ -370,11 +390,13 @@ final class ClusterThread {
                 let file = journal.next
                 walk(.repeating, after: file.storedStamp, origin: file.origin)
             }
+            tendMoves()
             continueWalks()
             continueCopy()
             if syncing == nil, nowMs >= nextSyncMs { beginSync() }
             provideStreams()
         }
+        tendFlows()
         sendHealth()
         tendHome()
         tendReceipts()
@@ -384,6 +406,7 @@ final class ClusterThread {
             tendEngine()
             removeEngines()
             forgetMembers()
+            tendAudit()
             if isConnected, let replica {
                 // A node that was cut off has missed the live messages about members.
                 readMembers()
@@ -400,7 +423,7 @@ final class ClusterThread {
         }
         if nowMs >= viewDueMs {
             viewDueMs = nowMs + 100
-            takesMinorityWrites = settings.takesMinorityWrites()
+            takesMinorityWrites = settings.options().minorityWrites
             checkReplicas()
             publishView()
         }
@@ -444,10 +467,19 @@ final class ClusterThread {
         case .synced(let number, let stamp): if replica != nil { synced(number, stamp) }
         case .walked(let number, let entries, let isEnd):
             if replica != nil { walked(number, entries, isEnd: isEnd) }
+        case .swept(let number, let isClean, let isEnd):
+            if !isClean { walks[number]?.purpose = .sweep(isClean: false) }
+            if replica != nil { walked(number, [], isEnd: isEnd) }
+        case .noRoom: refuseGains()
+        case .reshard(let weights): reshard(weights)
+        case .foundEmpty(let table): moves.emptyMs[table] = nowMs
         case .asked(let call, let body): receiveJoin(call, body)
+        case .flows(let packets, let peer, let generation):
+            flows.send(packets, to: peer, generation: generation, at: nowMs)
         case .passed(let number): passed(number)
         case .failed(let number): barriers[number] = nil
         case .wantHome(let anew): home.want(anew: anew, at: nowMs)
+        case .wantGroupHome(let group, let anew): groupHomes.want(group, anew: anew, at: nowMs)
         case .disk(let shard, isFull: true): health.fullShards.insert(shard)
         case .disk(let shard, isFull: false): health.fullShards.remove(shard)
         case .wantReceipts(let wait): begin(wait)
@@ -463,6 +495,7 @@ final class ClusterThread {
         case .message(let message): link?.publish("c.\(journal.next.origin)", message.packed)
         case .forget(let origin): if !forgotten.contains(origin) { forgotten.append(origin) }
         case .regroup(let gone): regroup(without: gone)
+        case .audit: beginAudit()
         case .wantRound(let shard): strong.wanting.insert(shard)
         case .drafted(let number, let shard, let entries): drafted(number, entries, by: shard)
         case .stop: endMs = nowMs + Self.lingerMs

@@ -23,6 +23,12 @@ struct ReplicaJournal: Records {
     /// The strong log's growth since the last trim, and the threshold for the next trim.
     var untrimmedBytes = 0
     var trimmableSequence: UInt64 = 0
+    /// Maps from the strong log that the replica has not adopted yet.
+    var maps: [Placement] = []
+    /// A record was merged that this node may not have to keep.
+    var hasLeftovers = false
+    /// Under a map, the newest stamp that was merged for each home. See `ClusterThread.taking`.
+    var newestMerged: [Int?: Stamp] = [:]
 
     init(_ file: ClusterFile, shards: Int) {
         next = file
@@ -31,11 +37,40 @@ struct ReplicaJournal: Records {
     }
 
     mutating func merge(_ entry: Entry) {
-        guard let slot = Self.slot(of: entry.value) else { return }
-        let shard = Slot.shard(ofGroup: Slot.group(slot), shards: merges.count)
+        guard let shard = shard(of: entry) else { return }
         merges[shard].append(entry)
         hasMerges = true
         mergedCount += 1
+        guard next.holdings != nil else { return }
+        if Self.isUnplacedPart(entry) { hasLeftovers = true }
+        let group = next.holdings?.map.group(of: entry)
+        newestMerged[group] = max(entry.stamp, newestMerged[group] ?? entry.stamp)
+    }
+
+    /// Merges a record of the strong log, which every member reads whole, unless it is for others.
+    mutating func merge(agreed entry: Entry) {
+        guard let map = next.holdings?.map else { return merge(entry) }
+        let keeps = ([map] + maps).map { $0.keeps(entry, at: next.origin) }
+        guard keeps.contains(true) else { return }
+        if keeps.contains(false) { hasLeftovers = true }
+        merge(entry)
+    }
+
+    private static func isUnplacedPart(_ entry: Entry) -> Bool {
+        unsafe entry.key.isEmpty && !entry.isTombstone
+            && entry.value.withUnsafeBytes {
+                unsafe JournalRecord(travelled: $0)?.table.elementsEqual("_logs".utf8) == true
+            }
+    }
+
+    func group(of entry: Entry, under map: Placement) -> Int? { map.group(of: entry) }
+
+    mutating func keep(_ holdings: Holdings) { next.holdings = holdings }
+
+    func shard(of entry: Entry) -> Int? {
+        Self.slot(of: entry.value).map {
+            Slot.shard(ofGroup: Slot.group($0), shards: merges.count)
+        }
     }
 
     private static func slot(of record: [UInt8]) -> UInt16? {

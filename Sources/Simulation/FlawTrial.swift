@@ -9,12 +9,19 @@ extension Flaw {
         case .pointerMovesEarly, .gapIgnored, .lostTailIgnored, .tombstonesDropEarly, .stampsReused,
             .oldCopyMerged, .mergedByArrival, .spliceUnconfirmed:
             _ = try EventualTrial.run(seed: seed, flaw: flaw)
+        case .maskUnchecked, .gainWithoutCover, .readyBeforeSync, .leftoversKept,
+            .tombstonesDropInCopy, .sweptAboveHorizon:
+            _ = try SpreadTrial.run(seed: seed, flaw: flaw)
         case .answeredEarly, .readsOwnState, .unknownTakenForRefused, .ownMessageNotKnown,
             .trimmedUnsynced:
             _ = try StrongTrial.run(seed: seed, flaw: flaw)
+        case .writePassedTwice: _ = try PassTrial.run(seed: seed, flaw: flaw)
         case .minorityDecides, .leaseIgnored, .absentChangesIgnored, .formerStampsIgnored,
             .overtakenIgnored:
             _ = try HomeTrial.run(seed: seed, flaw: flaw)
+        case .feedGapSilent: try FeedTrial.run(seed: seed, flaw: flaw)
+        case .homeByOldMap: _ = try HomeTrial.run(seed: seed, flaw: flaw, isSpread: true)
+        case .draftsByOldMap: _ = try StrongTrial.run(seed: seed, flaw: flaw, isSpread: true)
         }
     }
 }

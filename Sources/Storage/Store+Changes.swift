@@ -56,12 +56,13 @@ extension Store {
 
     /// Updates `ownSpaceKeys` after a record was added or removed.
     @inline(never)
-    private mutating func countOwnSpace(_ change: Change) {
+    mutating func countOwnSpace(_ change: Change) {
         learn(change.table)
         guard tables[change.table].space != .shared else { return }
         ownSpaceKeys = max(0, ownSpaceKeys + (change.kind == .updated ? 1 : -1))
     }
 
+    @inline(always)
     private mutating func appendToJournal(_ change: Change) {
         // An expiry is not logged, because it follows from the record's own expiry time.
         guard change.position > 0, let journal = unsafe journal else {

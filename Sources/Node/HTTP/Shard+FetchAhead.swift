@@ -1,3 +1,4 @@
+import Glibc
 import HTTPAPI
 import Keyspace
 import Machine
@@ -43,16 +44,16 @@ extension Shard {
     ) -> UInt64? {
         if let session = unsafe line.resp {
             let all = unsafe UnsafeRawBufferPointer(start: bytes, count: count)
-            guard let (key, _) = unsafe RESPLookahead.key(all, at: 0) else { return nil }
+            guard let (key, _) = unsafe RESPLookahead.firstArgument(all, at: 0) else { return nil }
             let name = unsafe UnsafeRawBufferPointer(rebasing: all[key])
             return unsafe store.keyspace.hashing.hash(session.pointee.context.table, name)
         }
         let start = unsafe http.plainTable.anyKeyPlace(in: bytes, count: count)
         guard start > 0 else { return nil }
-        var end = start
-        let bound = min(count, start &+ Self.prefetchedKeyBytesMax)
-        while end < bound, unsafe bytes[end] != 0x20 { end &+= 1 }
-        let name = unsafe UnsafeRawBufferPointer(start: bytes + start, count: end &- start)
+        let (key, most) = unsafe (bytes + start, min(count &- start, Self.prefetchedKeyBytesMax))
+        guard let end = unsafe memchr(key, 0x20, most) else { return nil }
+        let name = unsafe UnsafeRawBufferPointer(
+            start: key, count: UnsafeRawPointer(end) - UnsafeRawPointer(key))
         return unsafe store.keyspace.hashing.hash(http.plainTable.number, name)
     }
 }

@@ -50,7 +50,7 @@ extension Shard {
         // A key may be locked by a transaction. The general path waits for the lock.
         guard !hasLocks else { return 0 }
         let table = http.plainTable.number
-        if store.isInCluster, store.isStrong(table) { return 0 }
+        if store.isInCluster, store.isStrong(table) || store.isSpread(table) { return 0 }
         let isPublic = store.tables[table].rules.read == .open
         let requestsMax = line.turnRequests
         var shown = ShownOwner()
@@ -221,7 +221,7 @@ extension Shard {
     /// Writes the reply that `plainSize` has just measured. There must be room for `size.total`
     /// bytes.
     @unsafe @inline(__always)
-    func writePlainReply(
+    mutating func writePlainReply(
         _ record: Record, _ size: PlainSize, to answer: UnsafeMutableRawPointer
     ) {
         unsafe http.okHead.copyPrepared(to: answer)

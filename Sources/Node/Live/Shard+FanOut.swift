@@ -1,6 +1,7 @@
 import Accounts
 import Storage
 import Buffers
+import Cluster
 import Keyspace
 import Machine
 
@@ -19,6 +20,10 @@ extension Shard {
     private static let deliveriesWhenBehind = 32
     /// In the turn's budget, one catch-up page counts as this many deliveries.
     private static let pageDeliveries = 8
+    /// So many small pages for HTTP/2 streams are free in a turn, because they need no send of their
+    /// own. A turn opens hundreds of such streams, and events would wait behind their pages.
+    private static let freePagesPerTurn = 2048
+    private static let freePageBytesMax = 2048
     /// When the first event in the queue has waited this long, events of the same key are
     /// conflated.
     private static let conflateAfterMs: UInt64 = 50
@@ -91,6 +96,7 @@ extension Shard {
     /// Delivers queued events, as many as one turn allows.
     mutating func fanOut() {
         var budget = transport.driver.isBehind ? Self.deliveriesWhenBehind : Self.deliveriesPerTurn
+        var freePages = Self.freePagesPerTurn
         while budget > 0 {
             if let frame = unsafe live.subscribers.current {
                 unsafe continueFanOut(of: frame, &budget)
@@ -102,9 +108,20 @@ extension Shard {
             case .removed: break
             case .event(let frame): unsafe beginFanOut(of: frame)
             case .page(let memory):
-                unsafe applyCatchUpPage(memory)
+                let head = unsafe memory.assumingMemoryBound(to: EventPage.Head.self)
+                var cost = Self.pageDeliveries
+                if unsafe head.pointee.sourceChange == nil {
+                    if freePages > 0, unsafe head.pointee.heldBytes <= Self.freePageBytesMax,
+                        unsafe transport.isStream(head.pointee.connection)
+                    {
+                        (freePages, cost) = (freePages - 1, 0)
+                    }
+                    unsafe applyCatchUpPage(memory)
+                } else if unsafe !restartStreams(after: &head.pointee, &budget) {
+                    return live.subscribers.queue.putBack(item)
+                }
                 unsafe EventPage.release(memory, countedIn: clientMemory)
-                budget -= Self.pageDeliveries
+                budget -= cost
             case .lost(let shard): restartStreams(of: shard)
             }
         }
@@ -252,6 +269,10 @@ extension Shard {
     ) -> Bool {
         let subscription = unsafe live.subscribers.topics.subscription(listener)
         let stream = unsafe live.subscribers.slots.place(subscription.pointee.stream)
+        // The client takes "now" to be the reply's head, and another node's answer comes much later.
+        if state.missing == .fromNow, unsafe store.isSpread(frame.pointee.table) {
+            return unsafe !stream.pointee.flags.contains(.headWaits)
+        }
         guard let catchUp = unsafe CatchUp.of(subscription) else {
             // The pending catch-up answer will include this change or a newer one.
             if state.missing == .stale, unsafe state.isWaiting || Self.isMessage(frame) {
@@ -267,6 +288,10 @@ extension Shard {
         }
         let from = unsafe Int(frame.pointee.from)
         if catchUp.parts[from].state == .live { return true }
+        if let place = catchUp.parts[from].place {
+            let group = unsafe store.group(of: key, in: frame.pointee.table)
+            return unsafe place.hasListed(key, in: group, after: catchUp.parts[from].after)
+        }
         guard catchUp.missing == .records, !catchUp.parts[from].after.isEmpty else { return false }
         // Keys after this one are not listed yet. The listing will show their newest state, so they
         // need no event.

@@ -1,3 +1,4 @@
+import Buffers
 import Replication
 import Storage
 import Cluster
@@ -48,6 +49,7 @@ import Keyspace
     /// The number of changes sent to the cluster thread.
     var sentCount: UInt64 = 0
     var leaseWaiters = LeaseWaiters()
+    var groupWaiters = GroupWaiters()
     var isDiskFull = false
     /// The time of day for which each member was last out of reach.
     var absences: [Origin: ClosedRange<Int64>] = [:]
@@ -72,7 +74,11 @@ import Keyspace
     var walks: [UInt64: Walk] = [:]
     var accounts: [[UInt8]] = []
 
-    init(_ exchange: ClusterExchange) {
+    let flows: FlowTable
+    let passing = Passing()
+
+    init(_ exchange: ClusterExchange, countedIn clientMemory: ClientMemory) {
+        flows = FlowTable(countedIn: clientMemory)
         self.exchange = exchange
         isNew = exchange.startsNew
         if exchange.startsAs > 0 { leaseWaiters.block = .starting }

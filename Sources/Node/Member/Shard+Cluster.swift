@@ -15,6 +15,9 @@ import Wire
 /// Handles the messages from the cluster thread. A record of another node is merged by its stamp,
 /// then journaled and published like any other change.
 extension Shard {
+    var mayHaveOldMembers: Bool { peers.exchange.mayHaveOldMembers }
+    var isStrongLogStalled: Bool { peers.exchange.view.withLock { $0?.isLogStalled == true } }
+
     /// When the shard next has cluster work to do; nil: it has none.
     var clusterDueMs: UInt64? {
         mutating get {
@@ -48,12 +51,20 @@ extension Shard {
                 // On a full disk the other parcels wait behind a merge.
                 if case .block(let block) = parcel {
                     setBlock(block)
+                } else if case .groupBlocks(let slow, let refused) = parcel {
+                    setBlocks(slow: slow, refused: refused)
                 } else if case .hooks = parcel {
                     tendHooks()
+                } else if case .flows(let news) = parcel {
+                    peers.flows.incoming.append(news)
+                } else if case .placement(let share) = parcel, unsafe store.journal == nil {
+                    // The first request after loading must find the map.
+                    adopt(share)
                 } else {
                     peers.parcels.append(parcel)
                 }
             }
+            if !peers.flows.incoming.isEmpty { receiveFlows() }
         }
         // Messages from the cluster thread wait until the shard has loaded its own files.
         guard !peers.parcels.isEmpty, unsafe store.journal != nil,
@@ -69,10 +80,14 @@ extension Shard {
         announceChanges()
         noticeFiles()
         serveWaiting()
-        if !peers.accounts.isEmpty {
-            peers.exchange.send(.adopt(peers.accounts), to: 0)
-            peers.accounts = []
-        }
+        passAccountsOn()
+    }
+
+    /// Hands the accounts that have arrived to the account service.
+    mutating func passAccountsOn() {
+        guard !peers.accounts.isEmpty else { return }
+        peers.exchange.send(.adopt(peers.accounts), to: 0)
+        peers.accounts = []
     }
 
     /// Handles one message from the cluster thread. False: it is not finished yet.
@@ -93,7 +108,12 @@ extension Shard {
             resumeAwaitingStreams()
         case .merge(let entries): return merge(entries, until: endNs)
         case .sync(let number): beginSync(number)
-        case .walk(let request): return continueWalk(request)
+        case .walk(let request):
+            guard case .sweep(let groups, let stamp) = request.scope else {
+                return continueWalk(request)
+            }
+            return continueSweep(request, of: groups, upTo: stamp)
+        case .checkEmpty(let table): reportIfEmpty(table)
         case .endWalk(let number): peers.walks[number] = nil
         case .dropTombstones(let stamp):
             store.outbox.flushes = store.outbox.flushes.filter { $0.value > stamp }
@@ -108,8 +128,11 @@ extension Shard {
         case .home(let hasMajority, let stamp):
             store.keyspace.restore(stamp)
             resumeAtHome(hasMajority: hasMajority)
-        case .block, .hooks: break
-        case .overtaken: withholdConfirmations()
+        case .groupHomes(let groups, let stamp):
+            store.keyspace.restore(stamp)
+            openHomes(of: groups)
+        case .block, .groupBlocks, .flows, .hooks: break
+        case .overtaken(let groups): withholdConfirmations(of: groups)
         case .silent(let origin, let sinceMs): peers.absences[origin] = sinceMs ... .max
         case .returned(let origin, let atMs):
             guard let sinceMs = peers.absences[origin]?.lowerBound else { break }
@@ -136,8 +159,10 @@ extension Shard {
         case .verdict(let isAgreed): answerDraft(isAgreed: isAgreed)
         case .findRecords(let table, let wait, let asker):
             findRecords(of: table, number: wait, for: asker)
+        case .mend(let entry, let seen, let drops): mend(entry, seen: seen, drops: drops)
         case .alone: stopSharing()
         case .topology: publishTopology()
+        case .placement(let share): adopt(share)
         case .countSubscribers(let table, let key, let id, let asker):
             sendSubscriberCount(table, key, id: id, to: asker)
         case .message(let message):
@@ -184,6 +209,7 @@ extension Shard {
         }
         guard peers.merged == entries.count else { return false }
         peers.merged = 0
+        if store.share != nil { checkRoomForGains() }
         return true
     }
 
@@ -204,7 +230,7 @@ extension Shard {
     }
 
     /// Merges a change made on another node.
-    private mutating func merge(_ record: borrowing JournalRecord) {
+    mutating func merge(_ record: borrowing JournalRecord) {
         guard let table = unsafe self.store.table(record.space, record.table),
             let owner = unsafe store.owners.number(
                 adding: Identifier(high: record.owner.high, low: record.owner.low),
@@ -281,7 +307,7 @@ extension Shard {
     }
 
     /// Applies a record of an internal table as soon as it arrives.
-    private mutating func takeEffect(_ record: borrowing JournalRecord, in table: TableNumber) {
+    mutating func takeEffect(_ record: borrowing JournalRecord, in table: TableNumber) {
         if table == ReservedTable.hooks { return unsafe hookRecordArrived(Array(record.key)) }
         if table == ReservedTable.apiKeys, let id = unsafe Identifier(record.key.bytes) {
             if record.kind == .updated {
@@ -348,7 +374,7 @@ extension Shard {
         var bytes = 0
         while bytes < Peers.sliceBytes, Clock.monotonicNs() - startNs < Peers.sliceNsMax {
             if let long = walk.long.popLast() {
-                guard let entry = store.entry(of: long) else { continue }
+                guard let entry = store.entry(of: long), request.scope.has(entry) else { continue }
                 bytes += entry.value.count
                 entries.append(entry)
                 continue
@@ -357,6 +383,7 @@ extension Shard {
             var found: [Entry] = []
             var long: [RecordName] = []
             var cursor = walk.cursor
+            let hasMap = store.share != nil
             let owners = store.owners
             let types = store.contentTypes
             // The table is registered, because the record's writer looked it up.
@@ -365,7 +392,10 @@ extension Shard {
                 guard record.stamp > request.after, !Store.isForThisNode(record.table),
                     request.origin.map({ $0 == record.stamp.origin }) ?? true
                 else { return }
-                if record.valueCount >= ClusterOutbox.longBytesMin {
+                let isPart = record.table == ReservedTable.logs
+                guard isPart || request.scope.has(record, store.tables) else { return }
+                // The table of a log's part takes a lookup, which has to wait for the step's end.
+                if record.valueCount >= ClusterOutbox.longBytesMin || isPart && hasMap {
                     long.append(unsafe RecordName(table: record.table, key: Array(record.key)))
                 } else {
                     found.append(Store.entry(of: record, store.tables, owners, types))

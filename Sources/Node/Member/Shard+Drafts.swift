@@ -132,6 +132,10 @@ extension Shard {
     private mutating func run(_ request: StrongRequest, in draft: Draft?) -> StrongRequest.Reply {
         let fail = request.fail
         guard let draft else { return { fail(&$0, .outOfMemory) } }
+        // The map is in the strong log, so the shard has the one that is in force at this sequence.
+        if let group = request.names.first.flatMap({ homeGroup(of: $0) }), !hasAll(of: group) {
+            return { fail(&$0, .notHere) }
+        }
         // A read can skip the draft, unless keys are locked: a read removes expired fields, and a
         // long command may rely on the record.
         if !request.writes, !hasLocks, draft.names.isDisjoint(with: request.names) {
@@ -189,7 +193,8 @@ extension Shard {
                 unsafe draft.keyspace.lastVersion(of: Key(name.table, $0, store.keyspace.hashing))
             }
             guard let record, record.stamp > stamp else { continue }
-            let entry = Store.entry(of: record, store.tables, store.owners, store.contentTypes)
+            var entry = Store.entry(of: record, store.tables, store.owners, store.contentTypes)
+            entry.key = unsafe store.headTable(of: record.key, in: record.table)
             draft.bytes += StrongLog.bytes(of: [entry])
             entries.append(entry)
         }

@@ -68,6 +68,7 @@ extension Shard {
         peers.syncs = []
         peers.walks = [:]
         giveUpStrongRequests()
+        breakFlows(with: nil)
         let leaseWaiters = peers.leaseWaiters
         peers.leaseWaiters.barriers = []
         peers.leaseWaiters.receiptSteps = [:]
@@ -79,5 +80,8 @@ extension Shard {
         setBlock(nil)
         resumeAtHome(hasMajority: true)
         peers.leaseWaiters.isOpen = false
+        setBlocks(slow: [], refused: [])
+        openHomes(of: .all)
+        peers.groupWaiters.open = []
     }
 }

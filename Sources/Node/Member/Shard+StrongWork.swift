@@ -2,6 +2,7 @@ import HTTPAPI
 import Replication
 import Storage
 import Buffers
+import Cluster
 import Keyspace
 import Wire
 
@@ -124,10 +125,11 @@ extension Shard {
         sendAnswer(outcome, to: asker, ticket: ticket)
     }
 
-    private static func outcome(of failure: StrongRequest.Failure) -> Outcome {
+    static func outcome(of failure: StrongRequest.Failure) -> Outcome {
         switch failure {
         case .noMajority: .error(.serviceUnavailable, noMajority)
         case .unconfirmed: .error(.serviceUnavailable, unconfirmed)
+        case .notHere: .notHere
         case .outOfMemory: .outOfMemory
         case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
         case .tooLarge: .error(.contentTooLarge, "A value in a cluster has at most 14 MiB")
@@ -144,7 +146,7 @@ extension Shard {
         // A member that missed the change would go on with eventual writes.
         let absent = Outcome.error(
             .serviceUnavailable,
-            "A table's consistency changes only while all members are there: nothing was changed")
+            "This rule of a table changes only while all members are there: nothing was changed")
         let isWaiting = afterAgreement { shard, isAgreed in
             guard isAgreed, shard.clusterNodes.allSatisfy(\.isAlive) else {
                 return step(&shard, absent)
@@ -160,14 +162,26 @@ extension Shard {
         _ table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
     ) {
         holdHome()
-        peers.leaseWaiters.lastWait += 1
-        let wait = peers.leaseWaiters.lastWait
-        peers.leaseWaiters.querySteps[wait] = { shard, count in
+        let finish = { (shard: inout Shard, count: Int?) in
             let full = Outcome.error(
-                .conflict, "A table's consistency changes only while the table is empty")
+                .conflict, "Only an empty table can change its consistency or stop being spread")
             step(&shard, count == 0 ? nil : full)
             shard.releaseHome()
         }
+        if store.isSpread(table) {
+            let census = unsafe TableCensus(.anyRecord(Array(store.tableName(table))))
+            return gather(census, from: .all, having: [.heard, .agreed]) { shard, result in
+                switch result {
+                case .success(let found): finish(&shard, found.tables.count)
+                case .failure(let failure):
+                    step(&shard, .error(.serviceUnavailable, failure.sentence))
+                    shard.releaseHome()
+                }
+            }
+        }
+        peers.leaseWaiters.lastWait += 1
+        let wait = peers.leaseWaiters.lastWait
+        peers.leaseWaiters.querySteps[wait] = finish
         peers.exchange.send(.findRecords(table, number: wait, asker: number), to: 0)
     }
 

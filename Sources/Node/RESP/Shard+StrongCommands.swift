@@ -169,7 +169,7 @@ extension Shard {
             return unsafe name.key.withUnsafeBytes { unsafe Slot.of($0, offset: offset) }
         }
         guard slots.allSatisfy({ $0 == slots[0] }) else {
-            return refuseCommand("CROSSSLOT Keys in request don't hash to the same slot")
+            return refuseCommand(Self.crossSlot)
         }
         flushReplies(line)
         guard line.state == .open else { return .isAnswered }
@@ -276,6 +276,7 @@ extension Shard {
         case .noMajority: "-CLUSTERDOWN \(noMajority)\r\n"
         // Client libraries repeat a command after CLUSTERDOWN, which could apply this one twice.
         case .unconfirmed: "-UNCONFIRMED \(unconfirmed)\r\n"
+        case .notHere: notHereReply
         case .outOfMemory: "-OOM command not allowed when used memory > 'maxmemory'.\r\n"
         case .tooSlow:
             "-ERR a script on a strong table ends after 256 commands or 64 ms: nothing was changed\r\n"

@@ -64,6 +64,8 @@ import Wire
     private static let giveBackAfterMs: UInt64 = 1000
     /// Buffers and blocks released to the kernel in one turn: a system call and a few pages each.
     private static let releasedPerTurnMax = 64
+    /// Lines that a drain visits in one turn. Each goodbye holds memory until it is sent.
+    private static let drainedPerTurnMax = 1024
     /// How soon a shard tries again when its block pool is exhausted.
     static let exhaustedRetryMs: UInt64 = 10
 
@@ -106,7 +108,7 @@ import Wire
         self.transport = transport
         self.mail = mail
         unsafe storePlace = store
-        peers = Peers(start.exchange)
+        peers = unsafe Peers(start.exchange, countedIn: start.state.pointee.clientMemory)
         live = unsafe Live(start, store.pointee.feed)
         accounts = ShardAccounts(start)
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
@@ -173,11 +175,11 @@ import Wire
             publishMailboxes()
             flushDirty()
             if transport.carriers.count > 0 { flushCarriers() }
+            endSubscriptions()
             if peers.hasQueued {
                 transport.driver.submit()
                 wakeClusterThread()
             }
-            endSubscriptions()
             if !store.heldTables.isEmpty { releaseHeldTables() }
             giveMemoryBack()
             publishMetrics()
@@ -243,7 +245,8 @@ import Wire
                 saveKeyUses()
             }
             turn.date = HTTPDate(epochSeconds: second)
-            http.okHead = ReplyTemplate(date: turn.date)
+            http.okHead = ReplyTemplate(.ok, date: turn.date)
+            http.createdHead = ReplyTemplate(.created, date: turn.date)
         }
         if let retry = transport.acceptRetryMs, retry <= turn.nowMs {
             transport.acceptRetryMs = nil
@@ -349,6 +352,7 @@ import Wire
             return false
         case .draining:
             if !transport.isDraining { beginDraining() }
+            if !transport.undrained.isEmpty { drainLines() }
             // Another shard may still assign a connection to this one, and its clients may need
             // keys of this one. So all shards end together, when none accepts connections and none
             // has any.
@@ -361,6 +365,7 @@ import Wire
     /// Stops accepting connections, and ends those on which nothing is in progress.
     private mutating func beginDraining() {
         transport.isDraining = true
+        sayFarewell()
         closeUsage()
         snapshotBeforeEnd()
         if transport.acceptRetryMs != nil {
@@ -373,11 +378,16 @@ import Wire
                 transport.driver.stopAccepting(listener: UInt32(listener))
             }
         }
-        for number in transport.lineNumbers {
+        transport.undrained = transport.lineNumbers
+    }
+
+    private mutating func drainLines() {
+        for number in transport.undrained.prefix(Self.drainedPerTurnMax) {
+            transport.undrained.removeFirst()
             let line = transport.line(number)
-            guard line.state == .open else { continue }
-            drainSession(line)
+            if line.state == .open { drainSession(line) }
         }
+        if !transport.undrained.isEmpty { unsafe state.pointee.wakers[number].wake() }
     }
 
     var acceptsNoMoreRequests: Bool { transport.isDraining }

@@ -2,15 +2,18 @@ import HTTP2
 import Machine
 import TLS
 
-/// The layer between a line and its socket: a TLS session or an HTTP/2 stream.
+/// The layer between a line and its socket: a TLS session, an HTTP/2 stream or a flow.
 ///
 /// The rest of the node sends, pauses and closes every line in the same way, and gets the same
 /// results. Plain lines have no layer, and pay one test for it.
 @safe struct Layer {
     enum Kind {
         case secure(TLSSession)
-        /// One stream of the HTTP/2 connection on another line.
-        case stream(HTTP2Stream, carrier: UInt32)
+        /// One stream of the HTTP/2 connection on another line. All streams of a shard share one
+        /// layer, and `Transport.streams` tells them apart.
+        case stream
+        /// The client is connected to another node.
+        case guest(Flow)
     }
 
     let kind: Kind
@@ -57,10 +60,16 @@ extension Transport {
             }
             unsafe layer.pointee.sendWaits = true
             return unsafe flushEncrypted(line, layer)
-        case .stream(let stream, let carrier):
+        case .stream:
+            let stream = unsafe streams[Int(line.number)].unsafelyUnwrapped
             unsafe stream.send(bytes, count: count)
-            awaitFrames(of: carrier)
+            awaitFrames(of: stream.carrier)
             return false
+        case .guest(let flow):
+            flow.post(
+                message: unsafe Array(UnsafeBufferPointer(start: bytes, count: count)), tag: 0)
+            awaitFrames(of: line.number)
+            return flow.hasRoom
         }
     }
 
@@ -73,25 +82,30 @@ extension Transport {
             session.finish()
             unsafe layer.pointee.finishes = true
             _ = unsafe flushEncrypted(line, layer)
-        case .stream(let stream, let carrier):
+        case .stream:
+            let stream = unsafe streams[Int(line.number)].unsafelyUnwrapped
             stream.finishSending()
-            awaitFrames(of: carrier)
+            awaitFrames(of: stream.carrier)
+        case .guest: awaitFrames(of: line.number)
         }
     }
 
     mutating func pause(_ line: Line) {
-        if let layer = unsafe line.layer, case .stream(let stream, _) = unsafe layer.pointee.kind {
+        if let stream = stream(of: line) {
             return stream.pause()
         }
+        if let flow = flow(of: line) { return flow.isPaused = true }
         driver.pause(line.number)
     }
 
     mutating func receive(_ line: Line) {
-        if let layer = unsafe line.layer,
-            case .stream(let stream, let carrier) = unsafe layer.pointee.kind
-        {
+        if let stream = stream(of: line) {
             stream.receive()
-            return awaitFrames(of: carrier)
+            return awaitFrames(of: stream.carrier)
+        }
+        if let flow = flow(of: line) {
+            flow.isPaused = false
+            return awaitFrames(of: line.number)
         }
         driver.receive(line.number)
     }
@@ -100,37 +114,44 @@ extension Transport {
     func awaitClient(_ line: Line) { driver.awaitClient(line.number) }
 
     mutating func close(_ line: Line) {
-        if let layer = unsafe line.layer,
-            case .stream(let stream, let carrier) = unsafe layer.pointee.kind
-        {
+        if let stream = stream(of: line) {
             stream.close()
-            return awaitFrames(of: carrier)
+            return awaitFrames(of: stream.carrier)
         }
+        if flow(of: line) != nil { return awaitFrames(of: line.number) }
         driver.close(line.number)
     }
 
     /// Frees the layer of a closed line.
     mutating func dropLayer(_ line: Line) {
         guard let layer = unsafe line.layer else { return }
+        unsafe line.layer = nil
+        if unsafe layer == streamLayer { return streams[Int(line.number)] = nil }
         if case .secure(let session) = unsafe layer.pointee.kind { session.free() }
         unsafe layer.deinitialize(count: 1)
         unsafe layer.deallocate()
-        unsafe line.layer = nil
     }
 
     /// The socket of a line, for asking the kernel about addresses and buffers. For an HTTP/2
-    /// stream this is its carrier's socket.
+    /// stream this is its carrier's socket, and for a guest -1.
     func fd(of line: Line) -> Int32 {
-        if let layer = unsafe line.layer, case .stream(_, let carrier) = unsafe layer.pointee.kind {
-            return driver.fd(of: carrier)
-        }
-        return driver.fd(of: line.number)
+        if let stream = stream(of: line) { return driver.fd(of: stream.carrier) }
+        return flow(of: line) == nil ? driver.fd(of: line.number) : -1
     }
 
     /// Whether a line has a socket to itself.
     func hasSocket(_ line: Line) -> Bool {
-        if let layer = unsafe line.layer, case .stream = unsafe layer.pointee.kind { return false }
-        return true
+        guard let layer = unsafe line.layer else { return true }
+        if case .secure = unsafe layer.pointee.kind { return true }
+        return false
+    }
+
+    /// The flow of a guest; nil for other lines.
+    @inline(__always)
+    func flow(of line: Line) -> Flow? {
+        guard let layer = unsafe line.layer, case .guest(let flow) = unsafe layer.pointee.kind
+        else { return nil }
+        return flow
     }
 
     // MARK: TLS
@@ -175,8 +196,29 @@ extension Transport {
 
     // MARK: HTTP/2
 
-    /// Queues an HTTP/2 connection that has frames to send or stream events. It is handled before
-    /// the turn ends.
+    mutating func attach(_ stream: HTTP2Stream, to line: Line) {
+        while streams.count <= line.number { streams.append(nil) }
+        streams[Int(line.number)] = stream
+        unsafe line.layer = unsafe streamLayer
+        stream.line = line.number
+    }
+
+    /// The HTTP/2 stream of a line; nil for other lines.
+    @inline(__always)
+    func stream(of line: Line) -> HTTP2Stream? {
+        guard unsafe line.layer == streamLayer else { return nil }
+        return streams[Int(line.number)]
+    }
+
+    func isStream(_ number: UInt32) -> Bool {
+        number < streams.count && streams[Int(number)] != nil
+    }
+
+    /// The HTTP/2 connection that carries a line; nil if the line is no stream.
+    func carrier(of line: Line) -> Line? { stream(of: line).map { self.line($0.carrier) } }
+
+    /// Queues an HTTP/2 connection that has frames to send or stream events, or a guest. It is
+    /// handled before the turn ends.
     mutating func awaitFrames(of carrier: UInt32) {
         let line = line(carrier)
         guard !line.flags.contains(.awaitsFrames) else { return }
@@ -193,8 +235,6 @@ extension Transport {
 
     /// Whether the line's bytes travel in TLS.
     func isSecure(_ line: Line) -> Bool {
-        guard let layer = unsafe line.layer else { return false }
-        guard case .stream(_, let carrier) = unsafe layer.pointee.kind else { return true }
-        return isSecure(self.line(carrier))
+        unsafe (carrier(of: line) ?? line).layer != nil
     }
 }

@@ -70,21 +70,24 @@ extension Shard {
         return settings.listenerIsLoopback
     }
 
-    /// A slot for a new connection on the socket `fd`, or nil. An HTTP/2 stream has a `carrier`. A
-    /// connection over the node's limit is still accepted while there are slots for such
+    /// A slot for a new connection on the socket `fd`, or nil. An HTTP/2 stream has a `carrier`, and
+    /// a guest has the `fd` -1. A connection over the node's limit is still accepted while there are slots for such
     /// connections, so that it gets an error message.
     mutating func admit(on fd: Int32, carrier: Line? = nil) -> Line? {
-        guard !acceptsNoMoreRequests, let line = transport.takeSlot() else { return turnAway() }
+        guard !acceptsNoMoreRequests, let line = transport.takeSlot(isStream: carrier != nil) else {
+            return turnAway()
+        }
         // A refused connection does not count. Otherwise clients that reconnect again and again
         // would keep everybody out, even once there is room.
+        let hasSocket = carrier == nil && fd >= 0
         let isOver =
             carrier?.flags.contains(.refused) == true
-            || !countConnection(line, on: fd, isStream: carrier != nil)
+            || !countConnection(line, on: fd, isStream: !hasSocket)
         if isOver, transport.refusedCount >= settings.refusalsMax {
             transport.giveSlot(line)
             return turnAway()
         }
-        if carrier == nil { transport.openCount += 1 }
+        if hasSocket { transport.openCount += 1 }
         // The slot may still be in a queue from its previous connection, so those flags are kept.
         let listed = line.flags.intersection([.runnable, .dirty, .corked, .awaitsFrames])
         line.open(listed)
@@ -95,7 +98,7 @@ extension Shard {
             metrics.counters.connectionsRefused &+= 1
             line.flags.insert(.refused)
             line.deadlineMs = turn.nowMs + ShardSettings.refusedMs
-        } else if carrier == nil {
+        } else if hasSocket {
             metrics.counters.connectionsAccepted &+= 1
         }
         line.timerMs = line.deadlineMs
@@ -208,6 +211,13 @@ extension Shard {
         }
     }
 
+    mutating func clearDeadline(_ line: Line, _ meaning: Connection.Deadline) {
+        line.deadlineMeaning = meaning
+        line.deadlineMs = .max
+        line.timerMs = .max
+        transport.timers.cancel(line.number)
+    }
+
     mutating func expireTimers() {
         transport.timers.advance(to: turn.nowMs)
         while let index = transport.timers.nextExpired() {
@@ -255,6 +265,7 @@ extension Shard {
         if line.flags.contains(.peerEnded) { return close(line) }
         releaseInput(line)
         line.state = .lingering
+        line.turnBytes = 0
         transport.finishSending(line)
         if line.flags.contains(.receivePaused) {
             line.flags.remove(.receivePaused)
@@ -297,7 +308,7 @@ extension Shard {
     }
 
     /// Counts one connection less. When the last one is closed, the drain of all shards can end.
-    private mutating func connectionEnded() {
+    mutating func connectionEnded() {
         unsafe state.pointee.shardConnections[number]
             .subtract(1, ordering: .sequentiallyConsistent)
         if acceptsNoMoreRequests, unsafe state.pointee.isDeserted {

@@ -1,4 +1,5 @@
 import Compression
+import HTTP2
 import Keyspace
 import Machine
 import Synchronization
@@ -19,6 +20,8 @@ import Synchronization
     let freePages: Pages
     var freeCount = 0
     var untouchedSlots = 0
+    /// Unused slots below `untouchedSlots`, which are set aside for HTTP/2 streams.
+    var streamRun: Range<Int> = 0..<0
     /// Open sockets.
     var openCount = 0
     /// Connections over `--max-connections`, which stay open until they get their error reply.
@@ -52,6 +55,10 @@ import Synchronization
 
     /// HTTP/2 connections with frames to send.
     var carriers: IndexQueue
+    /// The HTTP/2 stream of each line that has `streamLayer`.
+    var streams: [HTTP2Stream?] = []
+    let streamLayer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
+    let frameBuffer = HTTP2FrameBuffer()
     /// The certificate, if there is one.
     let certificates: Certificates?
     /// Scratch buffers for decrypted input and for outgoing frames. Their contents are valid within
@@ -68,10 +75,15 @@ import Synchronization
     var acceptRetryMs: UInt64? = nil
     /// The shard accepts no more connections and requests.
     var isDraining = false
+    /// The lines that the drain has not reached yet.
+    var undrained: Range<UInt32> = 0..<0
     /// When the next check for stalled connections is due.
     var stalledCheckMs: UInt64 = 0
 
     static let listenersMax = 4
+    /// HTTP/2 streams get their slots in runs of this length. So the sockets lie close together,
+    /// and the driver's table of them touches few pages.
+    private static let streamRunSlots = 4096
 
     static func make(
         driver: Driver, slotCount: Int, blockPoolBytes: Int, certificates: Certificates?,
@@ -119,17 +131,24 @@ import Synchronization
         unsafe frameRoom = .allocate(byteCount: BlockPool.blockBytes, alignment: 16)
         unsafe listenerFDs = .allocate(capacity: Self.listenersMax)
         unsafe listenerFDs.initialize(repeating: -1, count: Self.listenersMax)
+        unsafe streamLayer.initialize(to: Layer(.stream))
     }
 
     // MARK: Slots
 
     /// A slot for one more connection, or nil when all are taken.
-    mutating func takeSlot() -> Line? {
+    mutating func takeSlot(isStream: Bool) -> Line? {
         if freeCount > 0 {
             freeCount -= 1
             return unsafe line(freeSlots[freeCount])
         }
-        guard untouchedSlots < slotCount else { return nil }
+        if isStream, streamRun.isEmpty {
+            streamRun = untouchedSlots..<min(slotCount, untouchedSlots + Self.streamRunSlots)
+            untouchedSlots = streamRun.upperBound
+        }
+        if isStream || untouchedSlots == slotCount {
+            return streamRun.popFirst().map { line(UInt32($0)) }
+        }
         untouchedSlots += 1
         return line(UInt32(untouchedSlots - 1))
     }

@@ -95,6 +95,13 @@ extension Shard {
         unsafe work.ifNoneMatch = unsafe request.ifNoneMatch
         guard let table = unsafe store.table(request.table, for: asker, writes: work.grows)
         else {
+            if !work.grows, case let name = unsafe Array(request.table), isSpread(named: name) {
+                let id = unsafe request.id
+                let submitted = pass(work, inUnknown: name, from: line) {
+                    unsafe $0.ask(line, session, id)
+                }
+                return unsafe answer(line, id, submitted)
+            }
             if !work.grows, unsafe confirmsAbsence(line, session, request) { return }
             return unsafe sendSocketAnswer(
                 line, request.id,
@@ -111,6 +118,12 @@ extension Shard {
             work.kind == .append
             ? submit(work, request.appending, from: line) { unsafe $0.ask(line, session, id) }
             : submit(work, from: isMessage ? nil : line) { unsafe $0.ask(line, session, id) }
+        unsafe answer(line, id, submitted)
+    }
+
+    @inline(__always)
+    private mutating func answer(_ line: Line, _ id: UnsafeRawBufferPointer, _ submitted: Submitted)
+    {
         switch submitted {
         case .done(let outcome):
             if outcome.position > 0 { line.revealedTurn = turn.number }
@@ -150,11 +163,13 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ request: SocketRequest, _ work: TableWork
     ) {
-        guard let table = unsafe store.table(request.table, adding: false) else {
+        let table = unsafe store.table(request.table, adding: false)
+        let name = unsafe table == nil && mayBeElsewhere(request.table) ? Array(request.table) : nil
+        guard table != nil || name != nil else {
             if unsafe confirmsAbsence(line, session, request) { return }
             return unsafe sendError(line, id: request.id, .notFound, .noSuchTable)
         }
-        if unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
+        if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
             return unsafe sendRefusal(line, session, request.id, table, work.asker)
         }
         var query = ListQuery()
@@ -167,7 +182,7 @@ extension Shard {
         credential.asker = work.asker
         unsafe beginListing(
             line, [], table, path: UnsafeRawBufferPointer(start: nil, count: 0),
-            withRecords: false, credential, query, for: question)
+            withRecords: false, credential, query, for: question, name: name)
     }
 
     /// Replaces the connection's token, before or after the old one expires. From now on the client

@@ -41,6 +41,9 @@ extension Shard {
         }
         guard let table = unsafe store.table(path.table, for: work.asker, writes: work.kind == .put)
         else {
+            if work.kind != .put, unsafe pass(work, inUnknown: path.table, line, request, shape) {
+                return
+            }
             if work.kind != .put, needsAgreement(nil, consistency, isRead: work.kind == .get) {
                 return unsafe propose(work, inUnknown: path.table, line, shape)
             }
@@ -65,6 +68,27 @@ extension Shard {
         case .pending: break
         case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
         }
+    }
+
+    /// Other nodes may have records in a spread table that this node does not know. False: the table
+    /// is not spread.
+    @inline(never)
+    private mutating func pass(
+        _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ line: Line,
+        _ request: borrowing Request, _ shape: ReplyShape
+    ) -> Bool {
+        guard store.share != nil, case let name = unsafe Array(table), isSpread(named: name) else {
+            return false
+        }
+        var work = work
+        addLocalRights(&work, line, request)
+        work.isHead = shape.contains(.headOnly)
+        switch pass(work, inUnknown: name, from: line, ticket: { $0.awaitAnswer(line, shape) }) {
+        case .done(let outcome): replyOutcome(line, shape, outcome)
+        case .pending: break
+        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
+        }
+        return true
     }
 
     /// Finds out who sent the request. False: it has no valid credentials, so it may not write.
@@ -150,6 +174,7 @@ extension Shard {
         return outcome
     }
 
+    @inline(always)
     private mutating func outcome(of work: TableWork) -> Outcome {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         if work.kind == .get {
@@ -161,8 +186,9 @@ extension Shard {
             if let refusal = readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
                 return refusal
             }
-            let count = unsafe store.feed.interest.listeners(
-                of: work.table, work.hash, work.key)
+            let count =
+                work.form == .total
+                ? 0 : unsafe store.feed.interest.listeners(of: work.table, work.hash, work.key)
             return Outcome(status: .ok, body: .count(count + work.subscribersElsewhere))
         }
 
@@ -174,7 +200,13 @@ extension Shard {
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)
         }
         let record = store.keyspace.get(key, at: turn.wallMs)
-        if let refusal = refusal(work, record) { return refusal }
+        let access = store.writing(work.table, work.asker)
+        if let refusal = accessRefusal(work, record, access) { return refusal }
+        if unsafe work.ifMatch != nil || work.ifNoneMatch != nil,
+            let refusal = conditionRefusal(work, record)
+        {
+            return refusal
+        }
         if store.isHeldBack(work.asker), work.grows, !work.isDraft {
             var outcome = Outcome.error(
                 .serviceUnavailable,
@@ -184,8 +216,7 @@ extension Shard {
         }
         var command = unsafe Command(
             .put, key, by: work.asker.principal,
-            reach: store.writing(work.table, work.asker).reach(
-                at: work.key, deletes: work.kind == .delete),
+            reach: access.reach(at: work.key, deletes: work.kind == .delete),
             value: work.form == .record
                 ? Value(.json, work.value)
                 : Value(.bytes, work.value, contentType: work.contentType))
@@ -276,7 +307,7 @@ extension Shard {
         return .error(.forbidden, Store.mayNotRead(rules, work.asker))
     }
 
-    private static var notOwner: StaticString {
+    static var notOwner: StaticString {
         "Another user owns this record: only its owner and the admin may change it"
     }
 
@@ -288,9 +319,14 @@ extension Shard {
     }
 
     /// Why the client may not write the key; nil if it may.
-    @inline(__always)
     mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        let access = store.writing(work.table, work.asker)
+        accessRefusal(work, record, store.writing(work.table, work.asker))
+    }
+
+    @inline(always)
+    private mutating func accessRefusal(
+        _ work: TableWork, _ record: Record?, _ access: Access
+    ) -> Outcome? {
         guard unsafe access.reach(at: work.key, deletes: work.kind == .delete) != .nothing else {
             return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.asker))
         }
@@ -298,9 +334,8 @@ extension Shard {
         return nil
     }
 
-    /// Why a write is refused: first because of the record's owner, then because of a precondition.
-    private mutating func refusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        if let refusal = accessRefusal(work, record) { return refusal }
+    /// Why a precondition refuses a write; nil if all hold.
+    private mutating func conditionRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
         if let field = unsafe work.ifMatch {
             guard let matches = unsafe Self.matches(field, record, allowsWeak: false) else {
                 return Self.malformedTag
@@ -501,12 +536,16 @@ extension Shard {
         let isCoded = extras.isCompressible && shape.coding != .identity && status == .ok
         if let type = extras.valueType {
             writer = beginValue(line, shape, status, type: type, count: count)
-        } else if status == .ok, !isCoded,
+        } else if status == .ok || status == .created, !isCoded,
             shape.isDisjoint(with: [.closes, .version10, .crossOrigin])
         {
             writer = self.writer(line)
             metrics.counters.answers2xx &+= 1
-            http.okHead.write(contentLength: count, into: &writer)
+            if status == .ok {
+                http.okHead.write(contentLength: count, into: &writer)
+            } else {
+                http.createdHead.write(contentLength: count, into: &writer)
+            }
         } else {
             writer = beginReply(line, shape, status)
             if status.allowsBody {

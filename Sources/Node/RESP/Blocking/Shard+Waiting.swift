@@ -90,6 +90,8 @@ extension Shard {
         store.hasBlockedClients = true
         if client.group != nil { store.hasBlockedConsumers = true }
         unsafe resp.pointee.waiting.add(client)
+        // The key's group may have left while the command was on its way here.
+        if store.share != nil { releaseIfMoved(client) }
     }
 
     /// Called after each command or transaction. The client that has waited longest is served
@@ -125,7 +127,9 @@ extension Shard {
     private mutating func mayServe(_ key: WaitingClients.WaitingKey) -> Bool {
         if !store.isInCluster || store.isStrong(key.table) { return true }
         if unsafe resp.pointee.waiting.hasOnlyReaders(key) { return true }
-        if case .here = claimHome() { return true }
+        if case .here = claimHome(homeGroup(of: RecordName(table: key.table, key: key.name))) {
+            return true
+        }
         return false
     }
 
@@ -410,10 +414,10 @@ extension Shard {
 
     private mutating func tryAgain(_ ticket: UInt64) {
         guard let parked = unsafe resp.pointee.parked[ticket] else { return }
-        switch parked.queue.writes ? claimHome() : .here {
-        case .here: break
-        case .waits: return atHome { shard, _ in shard.tryAgain(ticket) }
-        case .refused: return peers.leaseWaiters.woken.append(ticket)
+        switch parked.queue.writes ? claim(homes(of: parked.queue), isPlain: false) : (.here, nil) {
+        case (.here, _): break
+        case (.waits, let group): return atHome(group) { shard, _ in shard.tryAgain(ticket) }
+        case (.refused, _): return peers.leaseWaiters.woken.append(ticket)
         }
         guard mail.pending.hasFreeForRequest else {
             return unsafe resp.pointee.called.append(ticket)
@@ -450,6 +454,9 @@ extension Shard {
     mutating func unblock(_ line: Line, error: String?) -> Bool {
         guard line.flags.contains(.waiting), line.lastPending != PendingReplies.none else {
             return false
+        }
+        if let passing = unsafe line.resp?.pointee.passing, unblockPassed(passing, error: error) {
+            return true
         }
         let target = unsafe mail.pending.places[Int(line.lastPending)].waitsOn
         let ticket = mail.pending.ticket(line.lastPending)
