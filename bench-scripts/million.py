@@ -191,7 +191,7 @@ def main():
         server_cpus = client_cpus = "0"
     subprocess.run(["taskset", "-pc", client_cpus, str(os.getpid())], check=True, stdout=subprocess.DEVNULL)
     # Each stream counts 1 KiB, and listeners never get all of it.
-    options = ["--client-memory", f"{max(256, COUNT * 5 // 4 >> 10)}MiB", "--heartbeat", str(HEARTBEAT_S)]
+    options = ["--client-memory", f"{max(256, COUNT * 3 // 2 >> 10)}MiB", "--heartbeat", str(HEARTBEAT_S)]
     with tempfile.TemporaryDirectory() as home, Node(
             find_binary(os.environ.get("NEEDLETAIL")), home + "/data", *options,
             shards=int(os.environ.get("SHARDS", 1)), launcher=["taskset", "-c", server_cpus],
