@@ -12,7 +12,8 @@ context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
 
 
 def resident():
-    return 1024 * int(re.search(r"VmRSS:\s+(\d+)", open(f"/proc/{pid}/status").read())[1])
+    """Without pages of code, which come and go."""
+    return 1024 * sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\s+(\d+)", open(f"/proc/{pid}/status").read())))
 
 
 def listen(key):

@@ -87,7 +87,7 @@ def row(figure, value): print(work, server, figure, value, sep="\t")
 if figures.get("streams", int(listeners)) != int(listeners): sys.exit(f"{work}: {server} did not take all listeners")
 if result["command"] == "hold":
     row("charged", figures["server.group_a_stream"])
-    row("resident", figures["server.rss_a_stream"])
+    row("resident", figures["server.own_a_stream"])
     sys.exit()
 if result["command"] == "push":
     if not figures["events_heard_by_all"]: sys.exit(f"{work}: {server} delivered nothing in time")
@@ -161,7 +161,7 @@ work_idle() {
     # over_tls SERVER PORT PATH
     over_tls() {
         local bytes
-        bytes=$(client bench-scripts/tls-idle.py "${pid[$1]}" "$2" "$3" $((LISTENERS / 2)))
+        bytes=$(client bench-scripts/tls-idle.py "${pid[$1]}" "$2" "$3" $((LISTENERS / 5)))
         row "An idle listener over TLS" "$1" resident "$bytes"
         clear_away
     }
