@@ -97,6 +97,12 @@ import Testing
         for word in ["<script", " src=", "href=", "url("] { #expect(!text.contains(word)) }
     }
 
+    @Test func `a page of refused requests claims no latency`() {
+        var report = report(rate: 1234, latency: 2_500_000)
+        report.cautions = [Report.onlyFailures]
+        #expect(Page(report).text.contains("<h1>No request succeeded.</h1>"))
+    }
+
     @Test func `a progress bar is as full as the work is done`() {
         #expect(Progress.bar(2500, of: 10_000) == "[#####...............] 2,500 of 10,000")
     }

@@ -33,7 +33,7 @@ enum Help {
             Examples
               needletail-bench get 127.0.0.1:6660/health --duration 5s
               needletail-bench mixed --rate 20000 --keys 100000 --distribution zipf --fill --user me
-              needletail-bench push --listeners 5000 --rate 20 --pid $(pidof needletail)
+              needletail-bench push --listeners 5000 --rate 20 --user me --pid $(pidof needletail)
               needletail-bench push --h2 100 --listeners 100000 --keys 100000 --rate 1000 --user me
               needletail-bench drops --log --user me
               needletail-bench verify --html my-vps.html

@@ -1,5 +1,8 @@
 /// Turns counters into a report, and warns when the figures are unreliable.
 extension Report {
+    static let onlyFailures =
+        "no reply was a success: these are the figures of failing. Writes need --user, and keys of their own"
+
     /// A generator thread that is this busy may have been the bottleneck.
     static let busyShareMax = 0.9
     /// The tolerated lateness of the generator. Smaller delays are scheduler noise on any machine.
@@ -46,7 +49,7 @@ extension Report {
             add(prefix + name, count, says)
         }
         if figures.statuses[2] == 0 {
-            cautions.append("no reply was a success: these are the figures of failing")
+            cautions.append(Self.onlyFailures)
         } else if figures.absent > figures.replied / 2 {
             cautions.append("most keys were absent; --fill writes them first")
         }

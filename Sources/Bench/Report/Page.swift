@@ -27,7 +27,7 @@ struct Page {
             if failed > 0 {
                 "This machine misses \(failed) of \(all) promises."
             } else if !verdicts.judgesFigures {
-                "This smoke run lost no work."
+                "This small smoke run lost no work. It says nothing about the promises."
             } else {
                 "This machine keeps \(verdicts.count("PASS")) of \(all) promises."
             }
@@ -71,6 +71,7 @@ struct Page {
     /// The result in one sentence.
     private static func answer(_ report: Report) -> String {
         func count(_ name: String) -> String { Cells.value(report.figure(name) ?? 0, .count) }
+        if report.cautions.contains(Report.onlyFailures) { return "No request succeeded." }
         switch report.command {
         case "hold": return "\(count("streams_at_end")) streams stayed open."
         case "drops":
@@ -87,7 +88,7 @@ struct Page {
             }
             let within = "within \(time(Double(p99)))."
             guard let rate = report.figure("rate") else {
-                return "99 % of \(count("deliveries")) events reached their listener \(within)"
+                return "99 % of \(count("deliveries")) deliveries arrived \(within)"
             }
             let what = latency.name == "latency" ? "them" : "the \(latency.name)s"
             return
