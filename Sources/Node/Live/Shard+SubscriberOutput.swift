@@ -1,3 +1,4 @@
+import Accounts
 import HTTPAPI
 import Storage
 import Buffers
@@ -20,14 +21,29 @@ extension Shard {
     /// Event data up to this size may be copied for each stream. Longer data is shared, even by
     /// streams whose event ids differ.
     private static let copiedDataMax = 8 * 1024
+    /// The same while client memory is short: a million copies would each take up to 16 KiB.
+    private static let copiedWhenShortMax = 256
     private static let chunkRoom = 10
     /// A stream that holds no more than this counts as empty: a heartbeat is shorter, and any
     /// event is longer.
     private static let emptyBytesMax: UInt32 = 32
 
+    private var isMemoryShort: Bool { !clientMemory.hasRoom(clientMemory.bytesMax / 4) }
+
+    private func isCopied(_ count: Int) -> Bool {
+        count <= Self.copiedWhenShortMax || count <= Self.copiedDataMax && !isMemoryShort
+    }
+
+    /// The timer of a stream that is behind watches its sends, not its token.
+    private func hasExpired(_ stream: UnsafeMutablePointer<Subscriber>) -> Bool {
+        unsafe stream.pointee.flags.contains(.needsToken)
+            && stream.pointee.credential.endsAtMs <= turn.wallMs
+    }
+
     /// Whether a stream may buffer `count` more bytes. An empty stream may buffer an event of any
     /// length, unless client memory is used up.
     mutating func canHold(_ stream: UnsafeMutablePointer<Subscriber>, _ count: Int) -> Bool {
+        if unsafe hasExpired(stream) { return false }
         let memory = clientMemory.hasRoom(0)
         if unsafe stream.pointee.heldBytes <= Self.emptyBytesMax {
             return memory || count <= Self.copiedDataMax
@@ -89,7 +105,7 @@ extension Shard {
             return unsafe sendInForm(
                 number, FramePool.text(frame), withID: withID, skipped: skipped, of: frame)
         }
-        guard data.count > Self.copiedDataMax else {
+        if isCopied(data.count) {
             return sendEvent(
                 number, capacity: data.count + idRoom(number) + EventStream.laggedBytesMax
             ) {
@@ -296,7 +312,7 @@ extension Shard {
         if unsafe frame.pointee.skipped > 0 {
             unsafe sendLagged(number, UInt64(frame.pointee.skipped))
         }
-        if !isShared, unsafe FramePool.text(frame).count > Self.copiedDataMax {
+        if !isShared, unsafe !isCopied(FramePool.text(frame).count) {
             let start = unsafe Int(frame.pointee.dataStart) + LongEvent.dataPrefix
             let end = unsafe Int(frame.pointee.dataEnd) - LongEvent.dataSuffix
             return unsafe sendMessage(
@@ -478,7 +494,7 @@ extension Shard {
             total += size
             at = piece.next
         }
-        guard count > 1 else { return }
+        guard count > 1, total <= Self.copiedWhenShortMax || !isMemoryShort else { return }
         let frame = unsafe live.subscribers.frames.make(total)
         var writer = unsafe ByteWriter(FramePool.bytes(frame), capacity: total)
         var joinsNext = false
@@ -503,10 +519,16 @@ extension Shard {
 
     /// Called when the driver has completed a send of the stream.
     mutating func streamSent(_ line: Line, _ number: UInt32) {
-        if unsafe live.subscribers.slots.place(number).pointee.flags.contains(.sendingPiece) {
+        let stream = unsafe live.subscribers.slots.place(number)
+        if unsafe stream.pointee.flags.contains(.sendingPiece) {
             pieceSent(line, number)
         } else {
             dropSent(line)
+        }
+        if unsafe hasExpired(stream), unsafe !stream.pointee.flags.contains(.ended) {
+            expireStream(line, number)
+            // A long poll is over now.
+            guard case .events = line.stream else { return }
         }
         flushStream(line, number)
     }

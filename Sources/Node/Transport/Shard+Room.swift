@@ -174,7 +174,7 @@ extension Shard {
                 line.deadlineMs < earliest,
                 // Skip a connection that waits for the node, not for its client.
                 !awaitsAnswer(line),
-                wantsBlocks || hasLongOutput(line)
+                wantsBlocks ? line.blockCount > 0 : hasLongOutput(line)
             else { continue }
             earliest = line.deadlineMs
             worst = number
@@ -182,8 +182,24 @@ extension Shard {
         guard let worst else { return }
         let line = transport.line(worst)
         // An HTTP/2 client opens streams faster than they could be closed one by one.
-        if wantsBlocks, let carrier = transport.carrier(of: line) { return close(carrier) }
+        if wantsBlocks, let carrier = transport.carrier(of: line) {
+            return close(greediestCarrier() ?? carrier)
+        }
         close(line)
+    }
+
+    /// The HTTP/2 connection whose waiting streams hold the most blocks. One slow client behind a
+    /// proxy must not end the proxy's connection.
+    private mutating func greediestCarrier() -> Line? {
+        var blocks: [UInt32: Int] = [:]
+        for number in transport.lineNumbers {
+            let line = transport.line(number)
+            guard line.state == .open, line.deadlineMeaning == .send, line.blockCount > 0,
+                let carrier = transport.carrier(of: line), carrier.state == .open
+            else { continue }
+            blocks[carrier.number, default: 0] += Int(line.blockCount)
+        }
+        return blocks.max { $0.value < $1.value }.map { transport.line($0.key) }
     }
 
     /// Whether a connection buffers more output than the small amount that is always allowed.
