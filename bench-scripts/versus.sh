@@ -15,7 +15,7 @@
 #                   records   memory, disk and restart, beside Valkey
 #                   synced    writes with --fsync always, beside etcd through its JSON gateway
 #   ROUNDS        of each run                                                      (3)
-#   SECONDS_EACH  of one run; push takes twice that                                (2)
+#   SECONDS_EACH  of one run; push and idle take twice that                       (2)
 #   RECORDS       of `records`                                                     (100000)
 #   LISTENERS     of `push` and `idle`                                             (5000)
 #   OUT           the result, which bench-scripts/graph draws                      (bench-results/versus.json)
@@ -154,7 +154,7 @@ work_idle() {
         "start_$server" $server --group $server "${words[@]}"
         paths $server
         measure "An idle listener" $server hold "$(at $server)" "${words[@]:0:2}" --listeners "$LISTENERS" \
-            --keys "$LISTENERS" --duration "$SECONDS_EACH"
+            --keys "$LISTENERS" --duration $((SECONDS_EACH * 2))
         clear_away
         end_group $server
     done
