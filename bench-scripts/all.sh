@@ -1,5 +1,5 @@
 #!/bin/bash
-# Measures every figure of docs/reference/performance.md and docs/guides/capacity.md, in under twenty minutes.
+# Measures every figure of docs/reference/performance.md and docs/guides/capacity.md, in about fifteen minutes.
 #
 # It needs root, release builds, the engine, and a machine that does nothing else. Each part replaces its own file in
 # Benchmarks/results. A part that fails does not stop the others.
