@@ -183,7 +183,7 @@ private final class Filling {
     func send(_ backup: UnpackedBackup) throws(LoadFailure) {
         var hasBegun = false
         do throws(LoadFailure) {
-            try backup.read { () throws(LoadFailure) in
+            try backup.read(forRunningNode: true) { () throws(LoadFailure) in
                 try requireOptions(backup.rules)
                 hasBegun = true
             } _: { space, table, bytes throws(LoadFailure) in

@@ -67,7 +67,10 @@ final class UnpackedBackup {
     }
 
     /// Visits each living record once, the node's own tables first. `begin` runs before the first.
-    func read(begin: () throws(LoadFailure) -> Void = {}, _ visit: Visit) throws(LoadFailure) {
+    /// For a running node, the head of a log may come a second time, and replaces the first.
+    func read(
+        forRunningNode: Bool = false, begin: () throws(LoadFailure) -> Void = {}, _ visit: Visit
+    ) throws(LoadFailure) {
         for (place, part) in parts.enumerated() {
             let loading = Loading(
                 disk: part.disk, directory: part.path, policy: .no, shardCount: 1,
@@ -82,13 +85,14 @@ final class UnpackedBackup {
                 try begin()
             }
             unsafe try Self.read(
-                loader.pointee.keyspace, loading, part.label, isFirst: place == 0, visit)
+                loader.pointee.keyspace, loading, part.label, isFirst: place == 0,
+                forRunningNode: forRunningNode, visit)
         }
     }
 
     private static func read(
         _ keyspace: borrowing Keyspace, _ loading: Loading, _ label: PartLabel?, isFirst: Bool,
-        _ visit: Visit
+        forRunningNode: Bool, _ visit: Visit
     ) throws(LoadFailure) {
         var tables = Tables(seed: 0)
         loading.registry.update(&tables)
@@ -133,7 +137,7 @@ final class UnpackedBackup {
                 }
                 // The anchor tells a node where the pages belong. But from then on it trims the log
                 // by age, and would skip pages that have not arrived. So that limit comes last.
-                let isTrimmed = Log(record).retention.ageMs > 0
+                let isTrimmed = forRunningNode && Log(record).retention.ageMs > 0
                 try emit(record, as: isTrimmed ? Log(record).withoutAgeLimit : nil)
                 for kind in [LogParts.Kind.anchor, .page, .side] {
                     let prefix = unsafe parts.withKey(kind) { unsafe Array($0) }
