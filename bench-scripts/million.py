@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """A million listeners: event streams on keys of their own over HTTP/2, 100 on each socket.
 
-  bench-scripts/million.py          1,000,000 streams; about two minutes, 1 GB and 10,000 descriptors
+  bench-scripts/million.py          1,000,000 streams; about a minute, 1 GB and 10,000 descriptors
   bench-scripts/million.py 50000    fewer; the bars for memory, time to open and idle load shrink with the count
 
 It opens the streams, lets them idle for one period of heartbeats, writes 1,000 random keys a second, and then sends

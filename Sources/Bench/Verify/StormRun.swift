@@ -13,7 +13,7 @@ struct StormRun {
     private static let patienceNs: UInt64 = 60_000_000_000
     /// Other clients read at least this long, so that a short storm has enough of their requests.
     private static let othersNsMin: UInt64 = 200_000_000
-    /// The threads run until they are told to end.
+    /// The storm stops its threads itself, long before this time.
     private static let durationMs = 3_600_000
 
     func report(restarting node: inout NodeProcess) throws(RunError) -> Report {

@@ -41,7 +41,7 @@ extension Shard {
     }
 
     /// Whether a stream may buffer `count` more bytes. An empty stream may buffer an event of any
-    /// length, unless client memory is used up.
+    /// length, unless client memory is used up. A stream whose token has expired may buffer none.
     mutating func canHold(_ stream: UnsafeMutablePointer<Subscriber>, _ count: Int) -> Bool {
         if unsafe hasExpired(stream) { return false }
         let memory = clientMemory.hasRoom(0)

@@ -123,7 +123,7 @@ extension Node {
 }
 
 /// A record in the journal's format.
-private struct BackupRecord {
+struct BackupRecord {
     let bytes: [UInt8]
     private(set) var key: [UInt8] = []
     private var valueCount = 0

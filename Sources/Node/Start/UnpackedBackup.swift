@@ -123,7 +123,8 @@ final class UnpackedBackup {
             func emit(_ record: Record, as value: [UInt8]? = nil) throws(LoadFailure) {
                 let bytes = Store.entry(of: record, tables, loading.owners, loading.contentTypes)
                     .value
-                try visit(info.space, name, value.map { Self.record(bytes, with: $0) } ?? bytes)
+                try visit(
+                    info.space, name, value.map { BackupRecord(bytes).with(value: $0) } ?? bytes)
             }
             try each(table, []) { record throws(LoadFailure) in
                 if isSpread,
@@ -146,16 +147,6 @@ final class UnpackedBackup {
                     }
                 }
                 if isTrimmed { try emit(record) }
-            }
-        }
-    }
-
-    private static func record(_ bytes: [UInt8], with value: [UInt8]) -> [UInt8] {
-        unsafe bytes.withUnsafeBytes { bytes in
-            unsafe value.withUnsafeBytes { value in
-                var record = unsafe JournalRecord(travelled: bytes)!
-                unsafe record.value = value
-                return record.travelling
             }
         }
     }
